@@ -31,7 +31,7 @@ mod serve;
 mod watchers;
 
 pub use activity::{BusyFile, ProcessActivity, ProcessName, Recording, RequestCounts};
-pub use caller::{DRIVER_NAME, IsService};
+pub use caller::{DRIVER_NAME, IsService, Reliance, ReliantProgram};
 pub use echo::program as echo_program;
 pub use event_state::counters::EventReport;
 pub use kernel::Lifetime;

@@ -98,6 +98,7 @@ impl Node {
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
             Question::Programs(_) => crate::questions::ProgramsReply::default().seal(),
+            Question::Users(_) => crate::questions::UsersReply::default().seal(),
             Question::Alerts(_) => crate::questions::AlertsReply::default().seal(),
             Question::Probe(_) => ProbeReply::default().seal(),
             Question::SnapshotPoint(_) => SnapshotReply::default().seal(),

@@ -68,5 +68,6 @@ pub use snapshots::holds::SnapshotHold;
 pub use snapshots::restores::RestoreGuard;
 pub use snapshots::schedule::{Periods, name_at};
 pub use snapshots::scopes::{PreparedScope, normal_paths};
+pub use snapshots::users::UserSearch;
 pub use start::{Between, Parts, Upkeep, cache_of, tags_beside};
 pub use waits::ABSENCE_TIME_MAX;

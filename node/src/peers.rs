@@ -8,9 +8,10 @@
 
 use crate::questions::{
     AlertsReply, Envelope, ProbeReply, ProgramsReply, Question, Reply, ServicesReply,
-    SnapshotReply, SnapshotStep, TargetReply,
+    SnapshotReply, SnapshotStep, TargetReply, UsersQuestion, UsersReply,
 };
 use crate::report::programs::{NodePrograms, ProgramOrder};
+use crate::report::users::FileUser;
 use bytes::Bytes;
 use cluster::calls::Calls;
 use cluster::{
@@ -49,6 +50,10 @@ pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value
 /// Carries out the orders of `pulsar top` on other nodes.
 pub type ProgramsAnswerer =
     Arc<dyn Fn(ProgramOrder) -> BoxFuture<'static, Option<NodePrograms>> + Send + Sync>;
+
+/// Finds the programs that rely on some files.
+pub(crate) type UsersAnswerer =
+    Arc<dyn Fn(UsersQuestion) -> BoxFuture<'static, Option<Vec<FileUser>>> + Send + Sync>;
 
 /// Takes a step for a snapshot.
 pub(crate) type Stepper =
@@ -96,6 +101,7 @@ pub(crate) struct Peers {
     targets: OnceLock<Limited<ServicesAnswerer>>,
     alerts: OnceLock<Limited<ServicesAnswerer>>,
     programs: OnceLock<Limited<ProgramsAnswerer>>,
+    users: OnceLock<Limited<UsersAnswerer>>,
 }
 
 fn encode(wire: &Wire) -> Message {
@@ -124,6 +130,7 @@ impl Peers {
             targets: OnceLock::new(),
             alerts: OnceLock::new(),
             programs: OnceLock::new(),
+            users: OnceLock::new(),
         });
         transport.register(
             Channel::Admin,
@@ -142,6 +149,10 @@ impl Peers {
 
     pub(crate) fn answer_for_programs(&self, answer: ProgramsAnswerer) {
         let _ = self.programs.set(Limited::new(answer, ANSWERING_MAX));
+    }
+
+    pub(crate) fn answer_for_users(&self, answer: UsersAnswerer) {
+        let _ = self.users.set(Limited::new(answer, ANSWERING_MAX));
     }
 
     pub(crate) fn answer_for_alerts(&self, answer: ServicesAnswerer) {
@@ -196,6 +207,16 @@ impl Peers {
                 let facts = Box::pin(async {
                     let programs = answer.await;
                     ProgramsReply { programs }.seal()
+                });
+                Some(SlowAnswer { permit, facts })
+            }
+            Question::Users(question) => {
+                let answerer = self.users.get()?;
+                let permit = answerer.permit()?;
+                let answer = (answerer.answer)(question.clone());
+                let facts = Box::pin(async {
+                    let users = answer.await;
+                    UsersReply { users }.seal()
                 });
                 Some(SlowAnswer { permit, facts })
             }

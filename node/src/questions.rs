@@ -12,6 +12,7 @@ use crate::report::locks::{DatabaseWait, LockReport};
 use crate::report::losses::{Loss, Marks};
 use crate::report::programs::{NodePrograms, ProgramOrder};
 use crate::report::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
+use crate::report::users::FileUser;
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
 use cluster::{DiskId, FsId, MirrorId, NodeId, VecSet};
@@ -79,6 +80,7 @@ replies! {
     DeadReply(about: FsId) => DeadDirectories(about),
     ProbeReply(about: Vec<DiskId>) => Probe(about),
     TimersReply((): ()) => Timers,
+    UsersReply(about: UsersQuestion) => Users(about),
 }
 
 /// A question to a daemon.
@@ -132,6 +134,21 @@ pub(crate) enum Question {
     Probe(Vec<DiskId>),
     /// Read this node's timers. Only a node that tells [`NodeFacts::clock_s`] knows this question.
     Timers,
+    /// List this node's programs that lock, write or run some files. It needs [`Level::GUARDS`].
+    Users(UsersQuestion),
+}
+
+/// The files that a restore would change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UsersQuestion {
+    pub fs: FsId,
+    pub files: BTreeSet<fs::Ino>,
+}
+
+/// The first programs of a node that rely on these files; `None` if it cannot tell now.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct UsersReply {
+    pub users: Option<Vec<FileUser>>,
 }
 
 /// A node's part in making or deleting a snapshot.

@@ -20,6 +20,7 @@ pub(crate) mod holds;
 pub(crate) mod restores;
 pub(crate) mod schedule;
 pub(crate) mod scopes;
+pub(crate) mod users;
 
 use crate::clocks::timers::Timed;
 use crate::failure::{Context, Failure, Outcome, bail};

@@ -231,6 +231,22 @@ pub struct RestoreOrder {
     /// Whether the snapshot of the present never expires, because a stream overwrites its work.
     #[serde(default)]
     pub keeps_forever: bool,
+    /// What happens if programs use the files that would change.
+    #[serde(default)]
+    pub beside_programs: BesidePrograms,
+}
+
+/// What a restore does if a program locks, writes or runs a file that it would change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BesidePrograms {
+    /// It refuses, and names the flag that overrides that.
+    #[default]
+    Refuse,
+    /// It refuses. The receiver of a stream has no such flag.
+    RefuseForStream,
+    /// It does not look.
+    Proceed,
 }
 
 /// A request about the role of a file system.

@@ -453,6 +453,7 @@ fn commands(
             .upgrade()
             .is_some_and(|mounts| !mounts.list().is_empty())
     });
+    mounts.answer_for_users();
     let listed = Arc::downgrade(&mounts);
     node.set_mounted(move || {
         listed

@@ -6,6 +6,8 @@
 //! - A restore whose client has gone ends between two files.
 //! - A restore has its guard from before its look at the present until its changes are durable.
 
+mod users;
+
 use super::source::Side;
 use super::{Meter, Opened};
 use crate::control::transfer::RestoreOrder;
@@ -70,7 +72,7 @@ impl Opened {
         Ok(warning)
     }
 
-    /// Plans a restore. Fails if the space does not suffice.
+    /// Plans a restore. Fails if the space does not suffice, or programs use its files.
     async fn plan_restore(
         &self,
         order: &RestoreOrder,
@@ -139,6 +141,8 @@ impl Opened {
             );
         }
 
+        meter.set("looking for programs that use the files", 0, 0);
+        self.require_no_users(&plan, order.beside_programs).await?;
         Ok(plan)
     }
 

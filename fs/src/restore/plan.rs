@@ -132,6 +132,28 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The files whose contents, attributes or names it changes, without the directories. A file
+    /// that comes back is among them, because a program may have kept it open since its removal.
+    #[must_use]
+    pub fn changed_files(&self) -> BTreeSet<Ino> {
+        let mut changed = Vec::new();
+        for item in &self.items {
+            match item.way {
+                Way::Pass | Way::Fail(_) => {}
+                Way::Copy => changed.extend(item.now),
+                Way::Stay | Way::Move | Way::Revive => {
+                    changed.extend(item.now);
+                    changed.push(item.old);
+                }
+            }
+        }
+        let going = self.extras.iter().filter(|extra| !extra.stays);
+        changed.extend(going.map(|extra| extra.id));
+
+        changed.retain(|id| !id.is_directory());
+        changed.into_iter().map(|id| id.ino).collect()
+    }
+
     /// Lets a file that cannot return to its old name keep its present one. The file that should
     /// get that name then fails too.
     fn spare_failed_files(&mut self) {

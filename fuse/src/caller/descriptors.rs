@@ -21,19 +21,24 @@ impl Thread {
     pub(crate) fn open_among(self, inodes: &BTreeSet<Ino>) -> io::Result<Vec<(Ino, Device)>> {
         let mut found = Vec::new();
         for number in procfs::descriptors_of(self.0)? {
-            let Some(ino) = self.inode_of(number)?.filter(|ino| inodes.contains(ino)) else {
-                continue;
-            };
-
-            let path = format!("/proc/{}/fd/{number}", self.0);
-            match statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
-                Ok(file) => found.push((ino, Device(file.stx_dev_major, file.stx_dev_minor))),
-                Err(errno) if look::is_shortage(&errno.into()) => return Err(errno.into()),
-                // The file is closed by now, or lies on a mount that is not Pulsar's.
-                Err(_) => {}
-            }
+            found.extend(self.file_among(number, inodes)?);
         }
         Ok(found)
+    }
+
+    /// The file behind a descriptor with its device, if it has one of these inode numbers.
+    pub(super) fn file_among(self, number: RawFd, inodes: &BTreeSet<Ino>) -> Look<(Ino, Device)> {
+        let Some(ino) = self.inode_of(number)?.filter(|ino| inodes.contains(ino)) else {
+            return Ok(None);
+        };
+
+        let path = format!("/proc/{}/fd/{number}", self.0);
+        match statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
+            Ok(file) => Ok(Some((ino, Device(file.stx_dev_major, file.stx_dev_minor)))),
+            Err(errno) if look::is_shortage(&errno.into()) => Err(errno.into()),
+            // The file is closed by now, or lies on a mount that is not Pulsar's.
+            Err(_) => Ok(None),
+        }
     }
 
     /// The processes whose descriptors this thread examines, if it runs `stat /proc/PID/fd/N`.

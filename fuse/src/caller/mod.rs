@@ -13,6 +13,7 @@ mod process;
 mod programs;
 mod rights;
 mod syscall;
+mod users;
 mod watches;
 
 pub(super) use occupied::Occupied;
@@ -23,6 +24,8 @@ pub(super) use programs::{
 pub use programs::{DRIVER_NAME, IsService};
 pub(super) use rights::Rights;
 pub(super) use syscall::WriteCall;
+pub(super) use users::reliant_programs;
+pub use users::{Reliance, ReliantProgram};
 pub(super) use watches::{Mask, Scanner, Watches};
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads

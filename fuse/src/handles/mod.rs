@@ -155,6 +155,16 @@ impl Handles {
         self.failed.lock().contains(&handle.0)
     }
 
+    /// The open handles, each with the kernel's number of its file.
+    pub(crate) fn all(&self) -> Vec<(FileHandle, u64)> {
+        let files = self.files.lock();
+        Vec::from_iter(
+            files
+                .iter()
+                .map(|(handle, ino)| (FileHandle(*handle), *ino)),
+        )
+    }
+
     /// The number of the newest handle.
     pub(crate) fn last_opened(&self) -> u64 {
         self.opened.load(Ordering::SeqCst)

@@ -1,13 +1,15 @@
 //! The news that a mount gets from its disk, and from the file system's other mounts on this node.
 
 use super::context::Context;
-use crate::caller::Ticks;
+use crate::caller::{self, Reliance, ReliantProgram, Ticks};
+use crate::handles;
 use crate::mount_state::Fact;
 use cluster::BoxFuture;
 use fs::{Attributes, Ino, MountId};
 use parking_lot::Mutex;
 use sld::Mode;
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,6 +34,8 @@ pub(crate) trait MountUpcalls: Send + Sync {
     fn removed(&self, attributes: &Attributes);
     /// The removed directories that the kernel still holds.
     fn dead_directories(&self) -> Vec<Ino>;
+    /// The programs that write or run these files. This can block.
+    fn reliant_programs(&self, files: &BTreeSet<Ino>) -> io::Result<BTreeSet<ReliantProgram>>;
     /// An inode has a new owner, group or special mode bits, or is about to get a flag of `chattr`.
     /// Writes back its mapped pages, and refreshes the kernel's attributes if it may check
     /// permissions against them.
@@ -131,6 +135,29 @@ impl MountUpcalls for Context {
             .filter(|last| last.kind == fs::FileKind::Directory)
             .map(|last| last.ino)
             .collect()
+    }
+
+    fn reliant_programs(&self, files: &BTreeSet<Ino>) -> io::Result<BTreeSet<ReliantProgram>> {
+        // A mapping keeps its handle, and so does a program's executable.
+        let open = self.handles.all().into_iter().map(|(_, node)| Ino(node));
+        let open = BTreeSet::from_iter(open.filter(|ino| files.contains(ino)));
+        let mut found = match self.invalidator.device_number() {
+            Some(device) if !open.is_empty() => caller::reliant_programs(device, &open)?,
+            _ => BTreeSet::new(),
+        };
+
+        // The kernel's NFS server has no process, and some programs lie in other namespaces.
+        let mut named = BTreeSet::from_iter(found.iter().map(|program| program.ino));
+        for (handle, node) in self.handles.all() {
+            if handles::is_direct(handle) && open.contains(&Ino(node)) && named.insert(Ino(node)) {
+                found.insert(ReliantProgram {
+                    ino: Ino(node),
+                    reliance: Reliance::Writes,
+                    pid: None,
+                });
+            }
+        }
+        Ok(found)
     }
 
     fn given(&self, ino: u64) -> BoxFuture<'_, ()> {

@@ -14,13 +14,15 @@ pub use handle::MountHandle;
 pub use options::ServeOptions;
 pub use session::Delay;
 
+use crate::caller::ReliantProgram;
 use crate::loss_guard::BlockedProgram;
 use crate::mount;
 use crate::mount_state::Fact;
 use crate::outlive::InheritedMount;
 use crate::requests::context::OnLoss;
-use fs::{AccessTimes, FileSystem};
+use fs::{AccessTimes, FileSystem, Ino};
 use mounts::Mounts;
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -65,6 +67,18 @@ impl Server {
         if self.mounts.losses.set(report).is_err() {
             tracing::warn!("the loss callback was set twice; keeping the first one");
         }
+    }
+
+    /// The programs that write or run these files through any mount. This can block.
+    ///
+    /// # Errors
+    /// If `/proc` cannot be read.
+    pub fn reliant_programs(&self, files: &BTreeSet<Ino>) -> io::Result<BTreeSet<ReliantProgram>> {
+        let mut found = BTreeSet::new();
+        for mount in self.mounts.all() {
+            found.extend(mount.reliant_programs(files)?);
+        }
+        Ok(found)
     }
 
     /// The control groups whose calls a mount has refused since the last call, even if their

@@ -30,4 +30,5 @@ mod states;
 pub mod status;
 pub mod tenancies;
 pub mod transfer;
+pub mod users;
 pub mod volumes;

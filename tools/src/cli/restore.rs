@@ -16,7 +16,7 @@ use clap::Args;
 use cluster::config::is_within;
 use daemon::control::Request;
 use daemon::control::client::Client;
-use daemon::control::transfer::{Order, RestoreOrder};
+use daemon::control::transfer::{BesidePrograms, Order, RestoreOrder};
 use daemon::mounts::table::{mounted, mounted_at};
 use fs::transfer::Scope;
 use fs::transfer::receive::Omissions;
@@ -107,6 +107,31 @@ impl Present {
         } else {
             Present::Expires
         }
+    }
+}
+
+/// The choices of a restore.
+#[derive(Clone, Copy)]
+pub(super) struct Manner {
+    present: Present,
+    beside_programs: BesidePrograms,
+}
+
+impl Manner {
+    /// What the flags of a command ask for.
+    pub(super) fn of(no_save: bool, force: bool) -> Manner {
+        Manner {
+            present: Present::of(no_save),
+            beside_programs: if force {
+                BesidePrograms::Proceed
+            } else {
+                BesidePrograms::Refuse
+            },
+        }
+    }
+
+    fn is_forced(self) -> bool {
+        self.beside_programs == BesidePrograms::Proceed
     }
 }
 
@@ -267,14 +292,15 @@ impl Site {
     fn order_restore(
         &self,
         snapshot: &str,
-        present: Present,
+        manner: Manner,
         only_plans: bool,
     ) -> Outcome<RestoreReport> {
         let order = RestoreOrder {
             snapshot: snapshot.into(),
             scope: self.scope.clone(),
-            saves: present != Present::Goes,
-            keeps_forever: present == Present::Stays,
+            saves: manner.present != Present::Goes,
+            keeps_forever: manner.present == Present::Stays,
+            beside_programs: manner.beside_programs,
             only_plans,
         };
         let answer = ask(
@@ -289,7 +315,19 @@ impl Site {
 
     /// Returns all files to a snapshot, except damaged ones. A replication can mend those.
     pub(super) fn restore(&self, snapshot: &str, present: Present) -> Outcome<RestoreReport> {
-        let report = self.order_restore(snapshot, present, false)?;
+        // No program can write in a replica, and each stream changes the files beneath its readers.
+        let undoes_programs =
+            present == Present::Stays && !super::role::is_replica(&self.client, &self.fs)?;
+        let manner = Manner {
+            present,
+            beside_programs: if undoes_programs {
+                BesidePrograms::RefuseForStream
+            } else {
+                BesidePrograms::Proceed
+            },
+        };
+
+        let report = self.order_restore(snapshot, manner, false)?;
         if let Some(first) = report.failures.first() {
             let text = format!(
                 "{} files cannot return to {snapshot}; {first}",
@@ -314,37 +352,56 @@ impl Site {
         Ok(())
     }
 
-    /// Fails unless the administrator accepts what the restore of a path would overwrite.
-    fn confirm(&self, path: &Inner, snapshot: &str, present: Present) -> Outcome<()> {
-        let fs = &self.fs;
-        let part = if self.is_root() {
+    fn services_at(&self, path: &Inner) -> Outcome<preview::Services> {
+        let path = Path::new(OsStr::from_bytes(&path.0));
+        preview::services(&self.client, &self.fs, path)
+    }
+
+    /// How a question or a refusal names a path.
+    fn part(&self, path: &Inner) -> String {
+        if self.is_root() {
             "ALL".into()
         } else {
             show_path(&path.0)
-        };
-        let services = preview::services(&self.client, fs, Path::new(OsStr::from_bytes(&path.0)))?;
+        }
+    }
+
+    /// Fails if a path has the directory of a running service, unless the restore is forced.
+    fn require_no_service(&self, path: &Inner, manner: Manner) -> Outcome<()> {
+        if manner.is_forced() {
+            return Ok(());
+        }
+        let services = self.services_at(path)?;
         if !services.within.is_empty() {
             bail!(
-                "the restore of {part} of {fs} would change the files of running services: {}. \
-                 Stop them with 'pulsar ha stop', name a path outside their directories, or add \
-                 --yes",
+                "the restore of {} of {} would change the files of running services: {}. Stop \
+                 them with 'pulsar ha stop', name a path outside their directories, or add --force",
+                self.part(path),
+                self.fs,
                 services.within.join(", ")
             );
         }
+        Ok(())
+    }
 
+    /// Fails unless the administrator accepts what the restore of a path would overwrite.
+    fn confirm(&self, path: &Inner, snapshot: &str, manner: Manner) -> Outcome<()> {
+        let fs = &self.fs;
+        let part = self.part(path);
+        let services = self.services_at(path)?;
         let RestoreReport {
             added,
             modified,
             removed,
             as_of,
             ..
-        } = self.order_restore(snapshot, present, true)?;
+        } = self.order_restore(snapshot, manner, true)?;
         let mut lines = Vec::new();
         if self.is_root() || modified + removed > 0 {
             let time = as_of
                 .map(|time| format!(" of {}", show_time(time)))
                 .unwrap_or_default();
-            let fate = if present == Present::Goes {
+            let fate = if manner.present == Present::Goes {
                 "The present is lost"
             } else {
                 "A snapshot keeps the present for 14 days"
@@ -508,7 +565,7 @@ pub(super) fn confirm_directory(
     fs: &str,
     snapshot: &str,
     dir: &Path,
-    no_save: bool,
+    manner: Manner,
 ) -> Outcome<()> {
     let client = place.client()?;
     let mut mounts = mounts_of(&client)?;
@@ -521,34 +578,31 @@ pub(super) fn confirm_directory(
         scope,
     };
     site.refuse_part_of_replica()?;
-    site.confirm(&path, snapshot, Present::of(no_save))
+    site.require_no_service(&path, manner)?;
+    site.confirm(&path, snapshot, manner)
 }
 
-/// Restores a directory below a mount, without a question.
+/// Restores the directory of a volume below a mount, without a question. The caller has its
+/// tenancy.
 pub(super) fn directory(
     place: &DaemonChoice,
     fs: &str,
     snapshot: &str,
     dir: &Path,
-    no_save: bool,
+    manner: Manner,
 ) -> Outcome<u8> {
-    let fs = fs.into();
-    let snapshot = Some(snapshot.into());
-    let path = Some(dir.into());
-    restore(
-        place,
-        RestoreArgs {
-            fs,
-            snapshot,
-            path,
-            dry_run: false,
-            no_save,
-            yes: true,
-            force: false,
-            _past_later: false,
-            json: false,
-        },
-    )
+    let args = RestoreArgs {
+        fs: fs.into(),
+        snapshot: Some(snapshot.into()),
+        path: Some(dir.into()),
+        dry_run: false,
+        no_save: manner.present == Present::Goes,
+        yes: true,
+        force: manner.is_forced(),
+        _past_later: false,
+        json: false,
+    };
+    restore_beside(place, args, true)
 }
 
 /// Finds the path that the user means inside the file system, and its scope. `dirs` has the mounts
@@ -682,6 +736,11 @@ fn targets(
 }
 
 pub(super) fn restore(place: &DaemonChoice, args: RestoreArgs) -> Outcome<u8> {
+    let ignores_tenants = args.force;
+    restore_beside(place, args, ignores_tenants)
+}
+
+fn restore_beside(place: &DaemonChoice, args: RestoreArgs, ignores_tenants: bool) -> Outcome<u8> {
     let RestoreArgs {
         fs,
         snapshot,
@@ -709,12 +768,16 @@ pub(super) fn restore(place: &DaemonChoice, args: RestoreArgs) -> Outcome<u8> {
     let _hold = SourceHold::take(place, &fs, &snapshot, force)?;
 
     // Nothing changes before the administrator has accepted all of it.
-    let present = Present::of(no_save);
+    let manner = Manner::of(no_save, force);
     for (located, site) in &targets {
         site.refuse_part_of_replica()?;
-        super::volume::require_no_tenant(place, &fs, &show_path(&located.0), yes)?;
+        super::volume::require_no_tenant(place, &fs, &show_path(&located.0), ignores_tenants)?;
+        site.require_no_service(located, manner)?;
         if !yes {
-            site.confirm(located, &snapshot, present)?;
+            site.confirm(located, &snapshot, manner)?;
+        } else if targets.len() > 1 && !force {
+            // A program in the last directory must not stop the command after the first one.
+            site.order_restore(&snapshot, manner, true)?;
         }
     }
 
@@ -724,11 +787,12 @@ pub(super) fn restore(place: &DaemonChoice, args: RestoreArgs) -> Outcome<u8> {
         let path = show_path(&located.0);
         let inner = Path::new(OsStr::from_bytes(&located.0));
         let _announcement = super::volume::announce_restore(place, &fs, inner);
-        // A tenant may have come since the first look.
-        super::volume::require_no_tenant(place, &fs, &path, yes)?;
-        clear_the_way(place, site, &path, &snapshot, present, &mounts)?;
+        // A tenant or a service may have come since the first look.
+        super::volume::require_no_tenant(place, &fs, &path, ignores_tenants)?;
+        site.require_no_service(located, manner)?;
+        clear_the_way(place, site, &path, &snapshot, manner, &mounts)?;
 
-        let report = site.order_restore(&snapshot, present, false)?;
+        let report = site.order_restore(&snapshot, manner, false)?;
         has_failures |= report.failed > 0;
         if let Some(saved) = &report.saved {
             warn_if_saved_whole(place, &fs, &snapshot, saved, &path);
@@ -755,14 +819,14 @@ fn clear_the_way(
     site: &Site,
     path: &str,
     snapshot: &str,
-    present: Present,
+    manner: Manner,
     mounts: &[Mounted],
 ) -> Outcome<()> {
     let mount = mounts.iter().find(|mount| !mount.has("ro"));
     let dir = mount.map(|mount| mount.dir.join(OsStr::from_bytes(&site.scope.dir.0)));
     if super::role::is_replica(&site.client, &site.fs)? {
-        // A restore that lacks space must not end the replication.
-        site.order_restore(snapshot, present, true)?;
+        // A restore that is refused must not end the replication.
+        site.order_restore(snapshot, manner, true)?;
         if let Some(text) = super::role::promote_as_it_is(&site.client, &site.fs)? {
             tell!("{text}");
         }

@@ -2,6 +2,7 @@
 
 pub mod further;
 mod servers;
+mod users;
 
 use super::keep::fd_keeper::FdKeeper;
 use super::keep::{crash, stop};

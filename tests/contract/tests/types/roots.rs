@@ -140,6 +140,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::questions::TargetReply",
     "node::questions::TimersReply",
     "node::questions::UsedReply",
+    "node::questions::UsersReply",
     "daemon::transfer::orders::Route",
     "services::agent::Question",
     "fs::transfer::step::Wants",

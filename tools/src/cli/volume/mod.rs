@@ -91,6 +91,10 @@ pub(super) enum VolumeCommand {
         /// Do not ask. The command asks only on a terminal
         #[arg(long, short)]
         yes: bool,
+        /// Restore even while programs or services outside containers use the files. That can ruin
+        /// their data
+        #[arg(long)]
+        force: bool,
     },
     /// Delete a volume with all its data, at once. No container may use it
     Remove {
@@ -382,6 +386,7 @@ pub(super) fn run(place: &DaemonChoice, command: VolumeCommand) -> Outcome<u8> {
             snapshot,
             no_save,
             yes,
+            force,
         } => {
             let snapshot = volume.snapshot_name(volumes, &snapshot)?;
             removed::suggest_undelete(volumes, &volume.text);
@@ -393,16 +398,17 @@ pub(super) fn run(place: &DaemonChoice, command: VolumeCommand) -> Outcome<u8> {
             volumes.path(&format!("{name}@{snapshot}").parse()?)?;
             let path = volumes.path(&Handle::Volume(name.clone()))?;
             require_unmounted(place, &name)?;
+            let manner = super::restore::Manner::of(no_save, force);
             if !yes {
                 refuse_before_asking(volumes, &name)?;
-                super::restore::confirm_directory(place, name.fs(), &snapshot, &path, no_save)?;
+                super::restore::confirm_directory(place, name.fs(), &snapshot, &path, manner)?;
                 // The question may have waited for long.
                 require_unmounted(place, &name)?;
             }
 
             let mut code = Ok(0);
             let mut restore = || {
-                code = super::restore::directory(place, name.fs(), &snapshot, &path, no_save);
+                code = super::restore::directory(place, name.fs(), &snapshot, &path, manner);
                 Ok(())
             };
             volumes.alone(&name, &mut restore)?;
@@ -837,7 +843,7 @@ pub(super) fn require_no_tenant(
         ),
         tenants => bail!(
             "the restore would change the files of volumes that are in use: {tenants}. Stop their \
-             containers, restore another volume with 'pulsar volume restore', or add --yes"
+             containers, restore another volume with 'pulsar volume restore', or add --force"
         ),
     }
 }

@@ -86,7 +86,8 @@ for path in / /srv /srv/db; do refused 'running services: db' pulsar snapshot re
 declined '1 newer ones go' 'pulsar snapshot restore dev@a /srv/db2'; test -z "$(grep services said)"
 declined 'warning.*services: db' 'pulsar snapshot restore dev@a /srv/db/conf'; grep new n1/srv/db/conf
 pulsar snapshot restore dev@a /srv/db/conf 2>said; grep warning said; grep old n1/srv/db/conf
-pulsar snapshot restore dev@a /srv --yes; test ! -e n1/srv/db2/new
+refused 'running services: db.*--force' pulsar snapshot restore dev@a /srv --yes; test -e n1/srv/db2/new
+pulsar snapshot restore dev@a /srv --force; test ! -e n1/srv/db2/new
 
 pulsar volume create copy:db; pulsar snapshot create copy@a; pulsar replicate demote copy
 refused 'is a replica' pulsar volume restore copy:db a; test -z "$(grep promotes said)"

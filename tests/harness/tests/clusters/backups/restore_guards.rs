@@ -1,5 +1,5 @@
-//! A restore keeps its source, and its target to itself. The tests need root and /dev/fuse. `ci`
-//! runs them.
+//! A restore keeps its source and its target to itself, and changes no file beneath a program. The
+//! tests need root and /dev/fuse. `ci` runs them.
 
 use crate::releases::upgrades::{release, running};
 use harness::cluster::{Options, RealCluster, sh};
@@ -58,6 +58,42 @@ two snapshot ack dev@old | grep /wiki; if is_interrupted; then exit 1; fi
 refused 'no restore from old' two snapshot ack dev@old; two snapshot delete dev $(ls n2/.snapshots)
 "#;
 
+/// `beside` runs a program on n2, which says `ready` once it has its file.
+const PROGRAMS: &str = r#"
+mkdir n1/app; cp "$(command -v sleep)" n1/app/sleep; echo 'echo ready; sleep 100' >n1/app/job
+for name in data same; do echo old >n1/app/$name; done; one snapshot create dev@old
+echo new | tee n1/app/data >n1/app/added; echo '#' >>n1/app/job; echo >>n1/app/sleep
+beside() { : >ready; setsid "$@" >ready & user=$!; soon 'grep ready ready'; }
+stop() { kill -KILL -$user; wait $user || true; soon '! kill -0 -$user'; }
+trap 'kill -KILL -$user || true' EXIT
+hinders() {
+    refused "$1" one snapshot restore dev@old /app --yes; grep "process $user" said
+    stop; grep new n1/app/data; test "$(ls n1/.snapshots)" = old
+}
+
+beside sh -c 'exec 3>>n2/app/data; echo ready; exec sleep 100'; hinders 'sleep .* on n2 has /app/data open for writing'
+beside sh -c 'exec 3>>n1/app/added; echo ready; exec sleep 100'; hinders 'on n1 has /app/added open for writing'
+beside flock -s n2/app/data sh -c 'echo ready; exec sleep 100'; hinders 'flock .* on n2 has a lock on /app/data'
+beside sh n2/app/job; hinders 'on n2 runs /app/job'
+beside sh -c 'echo ready; exec n2/app/sleep 100'; soon 'readlink /proc/$user/exe | grep app'; hinders 'on n2 runs /app/sleep'
+
+beside sh -c 'exec 3<>n2/app/data; echo ready; exec sleep 100'; two restart
+refused 'on n2 has /app/data open for writing' one snapshot restore dev@old /app --yes
+one snapshot restore dev@old /app/data --force; grep old n1/app/data; stop; echo new >n1/app/data
+
+beside sh -c 'exec 3<n2/app/data 4>>n2/app/same; flock 4; echo ready; exec sleep 100'
+one snapshot restore dev@old /app --yes; grep old n2/app/data; stop
+if is_interrupted; then exit 1; fi
+"#;
+
+/// The refusal for the second directory comes before any change in the first.
+const TWO_DIRECTORIES: &str = r#"
+mkdir n1/a n1/b; for dir in a b; do one quota set "$PWD/n1/$dir"; echo old >n1/$dir/file; done
+one snapshot create dev@old --path /a --path /b; echo new | tee n1/a/file >n1/b/file
+exec 3>>n2/b/file; refused '/b/file open for writing' one snapshot restore dev@old --yes; grep new n1/a/file
+exec 3>&-; one snapshot restore dev@old --yes; grep old n1/b/file
+"#;
+
 fn two_nodes() -> RealCluster {
     RealCluster::up(&Options {
         nodes: 2,
@@ -112,6 +148,18 @@ fn a_restores_holds_outlast_a_power_failure() {
     cluster.fsck(1);
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_file_changes_beneath_a_program() {
+    run(&two_nodes(), PROGRAMS);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_refusal_precedes_the_first_directory() {
+    run(&two_nodes(), TWO_DIRECTORIES);
+}
+
 // For rc.4: n2 and n3 keep the older version.
 #[test]
 #[ignore = "needs root, /dev/fuse and the history"]
@@ -132,6 +180,8 @@ fn older_nodes_spare_a_restores_source() {
 
 const BESIDE_OLDER_NODES: &str = r#"
 is_interrupted() { one status --json | grep -q restore_interrupted; }
+exec 3<n2/other; flock 3; refused 'on n2 has a lock on /other' one snapshot restore dev@old /other --yes; exec 3<&-
+refused 'older version on n2, n3' one snapshot restore dev@old /wiki --yes; test "$(ls n1/.snapshots)" = old
 flags=--force; halfway; kill -KILL $restore; soon is_interrupted; grep 'warning.*older node' restored
 for name in $(ls n1/.snapshots); do refused 'has the hold.*unfinished-restore' two snapshot delete dev $name; done
 one snapshot restore dev@old /wiki --force; if is_interrupted; then exit 1; fi

@@ -1,0 +1,77 @@
+//! Refuses a restore that would change a file beneath a program.
+//!
+//! Such a program keeps what it has cached, such as the tables of a disk image, and then writes a
+//! file that is neither the snapshot's nor its own.
+//!
+//! Excludes: the programs that begin after the check, and those of nodes that are down.
+
+use crate::control::transfer::BesidePrograms;
+use crate::transfer::Opened;
+use fs::restore::Plan;
+use node::failure::{Outcome, bail};
+use node::report::users::FileUser;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The number of programs that a refusal names.
+const USERS_SHOWN: usize = 8;
+/// How long it waits for the path of a file. A directory may be out of reach.
+const PATH_TIME_MAX: Duration = Duration::from_secs(3);
+
+impl Opened {
+    /// Fails if a program relies on a file that a plan changes, or some node cannot tell.
+    pub(super) async fn require_no_users(&self, plan: &Plan, rule: BesidePrograms) -> Outcome<()> {
+        let or_force = match rule {
+            BesidePrograms::Refuse => ", or add --force to restore beneath them",
+            BesidePrograms::RefuseForStream => "",
+            BesidePrograms::Proceed => return Ok(()),
+        };
+
+        let census = self.node.users_of(self.id, &plan.changed_files()).await;
+        if !census.users.is_empty() {
+            bail!(
+                "the restore would change files that programs use: {}. Nothing was changed; stop \
+                 these programs{or_force}",
+                self.list_users(census.users).await
+            );
+        }
+
+        if !census.silent.is_empty() {
+            bail!(
+                "cannot find out whether programs on {} use the files of the restore. Nothing was \
+                 changed; see 'pulsar status' and try again{or_force}",
+                census.silent.join(", ")
+            );
+        }
+
+        // For rc.4: it cannot tell who writes or runs a file.
+        if !census.older.is_empty() {
+            bail!(
+                "the older version on {} cannot tell whether programs write the files of the \
+                 restore. Nothing was changed; upgrade it, or unmount {} there{or_force}",
+                census.older.join(", "),
+                self.name
+            );
+        }
+        Ok(())
+    }
+
+    /// Names each program once, with its first file.
+    async fn list_users(&self, mut users: Vec<FileUser>) -> String {
+        let mut seen = BTreeSet::new();
+        users.retain(|user| seen.insert((user.node.clone(), user.pid)));
+
+        let mut parts = Vec::new();
+        for user in users.iter().take(USERS_SHOWN) {
+            let search = self.node.path_in(&self.name, user.ino, None);
+            let path = timeout(PATH_TIME_MAX, search).await.ok().flatten();
+            let file = path.unwrap_or_else(|| format!("inode {}", user.ino.0));
+            parts.push(user.describe(&file));
+        }
+        if users.len() > USERS_SHOWN {
+            parts.push("and more".into());
+        }
+        parts.join("; ")
+    }
+}
