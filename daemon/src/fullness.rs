@@ -5,13 +5,15 @@
 //! - Snapshots are counted only for a file system that is filling up, and only if it has changed.
 //! - No count begins while a node is down, because it could cost that node its unwritten changes.
 
-use crate::quotas::Fullest;
+use crate::quotas::FullAccounts;
 use node::Node;
 use node::report::answer::Answer;
-use node::report::quotas::QuotaStatus;
+use node::report::names::show_name;
+use node::report::quotas::{QuotaStatus, Subject};
 use node::report::size::{duration, human};
 use node::report::snapshots::SnapshotOrder;
 use node::report::status::{FsStatus, Problem, ProblemCode, Status};
+use node::report::volumes::{full_name, name_in};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +29,6 @@ const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 300;
 /// From this age on, the advice says how old its figure is.
 const FRESH: Duration = Duration::from_secs(600);
-/// A quota counts as full from this share on, because a write fails before the last block is used.
-const QUOTA_FULL: f64 = 0.99;
 
 /// The used bytes and the number of snapshots of a file system.
 type Shape = (Option<u64>, u64);
@@ -190,13 +190,9 @@ fn forecast(free_bytes: u64, growth_bytes_per_day: Option<u64>) -> String {
 }
 
 /// Notes the full quotas of each file system. Anybody can read the note, so it names no owner.
-pub(crate) fn add_quota_notes(status: &mut Status, quotas: &Fullest) {
-    let is_full = |account: &&QuotaStatus| {
-        let mut shares = account.fullness().into_iter().flatten();
-        shares.any(|share| share >= QUOTA_FULL)
-    };
+pub(crate) fn add_quota_notes(status: &mut Status, quotas: &FullAccounts) {
     for (fs, accounts) in quotas {
-        let what = match accounts.iter().filter(is_full).count() {
+        let what = match accounts.len() {
             0 => continue,
             1 => format!("a quota in file system {fs} is full"),
             _ => format!("several quotas in file system {fs} are full"),
@@ -205,8 +201,30 @@ pub(crate) fn add_quota_notes(status: &mut Status, quotas: &Fullest) {
             "'pulsar quota list {fs}' shows whose writes fail; remove files, or raise the limit \
              with 'pulsar quota set'"
         );
-        status.raise(Problem::new(ProblemCode::QuotaFull, what, action).of_fs(fs));
+        let mut note = Problem::new(ProblemCode::QuotaFull, what, action).of_fs(fs);
+        note.members = Vec::from_iter(accounts.iter().map(|one| full_quota(&note, fs, one)));
+        status.raise(note);
     }
+}
+
+/// The member of a note for one account. Only its subject has the owner, unless that is a volume.
+fn full_quota(note: &Problem, fs: &str, account: &QuotaStatus) -> Problem {
+    if let Some(volume) = account.path.as_deref().and_then(name_in) {
+        let what = format!("volume {} is full", full_name(fs, volume));
+        let mut member = note.member(what).of_item(volume);
+        member.set_action("remove files, or raise the size with 'pulsar volume resize'");
+        return member;
+    }
+
+    let owner = match (account.subject, &account.path) {
+        (Subject::User(id), _) => format!("user:{}", id.unwrap_or_default()),
+        (Subject::Group(id), _) => format!("group:{}", id.unwrap_or_default()),
+        (Subject::Root, _) => "/".into(),
+        (Subject::Directory(_), Some(path)) => show_name(path.as_bytes()),
+        (Subject::Directory(inode), None) => format!("inode:{inode}"),
+    };
+    note.member(format!("a quota in file system {fs} is full"))
+        .of_item(owner)
 }
 
 #[cfg(test)]

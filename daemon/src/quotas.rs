@@ -31,13 +31,19 @@ const AGE_MAX: Duration = Duration::from_secs(300);
 const USER_WAIT: Duration = Duration::from_secs(15);
 /// The number of accounts of one file system that monitors see.
 const FULLEST_MAX: usize = 100;
+/// The number of full accounts of one file system that get an alert each.
+const FULL_MAX: usize = 1000;
 
 /// The accounts that are nearest to their limits, by the name of their file system.
 pub(crate) type Fullest = BTreeMap<String, Vec<QuotaStatus>>;
 
+/// The accounts that are full, likewise. Their paths are only for root.
+pub(crate) type FullAccounts = BTreeMap<String, Vec<QuotaStatus>>;
+
 struct Reading {
     ended: Instant,
     accounts: Outcome<Accounts>,
+    /// All accounts with a limit. The fullest comes first, and none has its path.
     fullest: Vec<QuotaStatus>,
     without_quota: Vec<VolumeStatus>,
 }
@@ -104,7 +110,7 @@ impl Quotas {
                 let accounts = Box::pin(reader.read_accounts(&name)).await;
                 let fullest = accounts
                     .as_ref()
-                    .map(|accounts| accounts.fullest(FULLEST_MAX))
+                    .map(|accounts| accounts.fullest(usize::MAX))
                     .unwrap_or_default();
                 let has_volumes = state.borrow().has_volumes;
                 let mut without_quota = Vec::new();
@@ -130,6 +136,26 @@ impl Quotas {
         state.subscribe()
     }
 
+    /// The readings of the file systems that have quotas, by their names.
+    async fn readings(&self, node: &Arc<Node>, fresh: Duration) -> BTreeMap<String, Arc<Reading>> {
+        let config = node.config();
+        let until = Instant::now() + MONITOR_WAIT;
+        let counted = config
+            .filesystems
+            .iter()
+            .filter(|(id, _)| config.snapshots_of(**id).quota_file.is_some());
+
+        let mut readings = BTreeMap::new();
+        for (name, state) in Vec::from_iter(
+            counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name, false, fresh))),
+        ) {
+            if let Some(reading) = newest(state, until, AGE_MAX).await {
+                readings.insert(name.clone(), reading);
+            }
+        }
+        readings
+    }
+
     /// The public directories have their paths, if the reader has a mount in which to find them.
     pub(crate) async fn fullest(
         &self,
@@ -137,32 +163,35 @@ impl Quotas {
         mounts: &[MountInfo],
         fresh: Duration,
     ) -> Fullest {
-        let config = node.config();
-        let until = Instant::now() + MONITOR_WAIT;
         let mut fullest = Fullest::new();
-        let counted = config
-            .filesystems
-            .iter()
-            .filter(|(id, _)| config.snapshots_of(**id).quota_file.is_some());
-        for (name, state) in Vec::from_iter(
-            counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name, false, fresh))),
-        ) {
-            let Some(reading) = newest(state, until, AGE_MAX).await else {
-                continue;
-            };
-
-            let mut shown = reading.fullest.clone();
+        for (name, reading) in self.readings(node, fresh).await {
+            let mut shown = Vec::from_iter(reading.fullest.iter().take(FULLEST_MAX).cloned());
             if let Ok(accounts) = &reading.accounts
-                && mounts.iter().any(|mount| mount.fs == *name)
+                && mounts.iter().any(|mount| mount.fs == name)
             {
                 for account in &mut shown {
                     account.path = accounts.public_path(account.subject);
                 }
             }
-            fullest.insert(name.clone(), shown);
+            fullest.insert(name, shown);
         }
-
         fullest
+    }
+
+    pub(crate) async fn full(&self, node: &Arc<Node>, fresh: Duration) -> FullAccounts {
+        let mut all = FullAccounts::new();
+        for (name, reading) in self.readings(node, fresh).await {
+            let Ok(accounts) = &reading.accounts else {
+                continue;
+            };
+            let with_path = |account: &QuotaStatus| QuotaStatus {
+                path: accounts.path_of(account.subject).map(String::from),
+                ..account.clone()
+            };
+            let full = reading.fullest.iter().take_while(|one| one.is_full());
+            all.insert(name, full.take(FULL_MAX).map(with_path).collect());
+        }
+        all
     }
 
     /// The file systems whose reading has failed or hangs. They have no accounts and no volumes in

@@ -45,9 +45,9 @@ impl Commands {
         };
         let quotas = async {
             if !self.node.cluster().lease_valid() {
-                return quotas::Fullest::new();
+                return quotas::FullAccounts::new();
             }
-            self.quotas.fullest(&self.node, &[], fresh).await
+            self.quotas.full(&self.node, fresh).await
         };
         let (mut status, quotas, services, (volumes, drivers)) = tokio::join!(
             Box::pin(of_node),

@@ -38,7 +38,7 @@ struct Mute {
 pub(super) struct Told {
     /// The id of the destination.
     pub destination: String,
-    /// The problem. The book keeps neither its remedy nor anything that only root may read.
+    /// The problem. The book keeps neither its remedy nor the secrets in its sentence.
     pub problem: Problem,
     /// When it began, in seconds since 1970.
     pub began_s: u64,
@@ -181,9 +181,19 @@ impl AlertBook {
 
     /// The problems whose end a destination has not been told.
     pub(super) fn open(&self, destination: &str) -> Vec<&Told> {
+        let all = self.all_told(destination);
+        all.filter(|told| !told.has_ended).collect()
+    }
+
+    /// The last word about each problem that a destination has had.
+    pub(super) fn all_told<'a>(&'a self, destination: &str) -> impl Iterator<Item = &'a Told> {
         let all = self.told.values().map(|told| &told.value);
-        all.filter(|told| told.destination == destination && !told.has_ended)
-            .collect()
+        all.filter(move |told| told.destination == destination)
+    }
+
+    /// When a destination has last got an alert, in seconds since 1970.
+    pub(super) fn last_told_s(&self, destination: &str) -> Option<u64> {
+        self.all_told(destination).map(|told| told.told_s).max()
     }
 
     /// Records a word that has been delivered.

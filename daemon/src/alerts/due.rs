@@ -26,6 +26,11 @@ const FLAPPING_RETURNS: u32 = 3;
 /// it is this old, so that they share a message.
 const GATHER_S: u64 = 60;
 
+/// After this many messages about the members of one set within [`SOON_S`], the next ones wait.
+const MESSAGES_AT_ONCE: usize = 3;
+/// They then gather for this long after the last message.
+const CROWD_GATHER_S: u64 = 900;
+
 /// The contents of one alert. Each entry is the record that its delivery adds to the book.
 #[derive(Debug, Default)]
 pub(super) struct Alert {
@@ -103,6 +108,61 @@ impl Told {
     }
 }
 
+/// Whether the destination has just had several messages about other members of the same set.
+fn is_in_crowd(word: &Told, book: &AlertBook, now_s: u64) -> bool {
+    if !word.problem.is_one_of_many() {
+        return false;
+    }
+
+    let mut ages_s = BTreeSet::new();
+    for told in book.all_told(&word.destination) {
+        let age_s = now_s.abs_diff(told.told_s);
+        if told.problem.code_name() == word.problem.code_name() && age_s < SOON_S {
+            ages_s.insert(age_s);
+        }
+    }
+    ages_s.len() >= MESSAGES_AT_ONCE && ages_s.first() < Some(&CROWD_GATHER_S)
+}
+
+/// The words for those of the open problems that have ended.
+fn ends_among(
+    open: &[&Told],
+    watch: &ProblemWatch,
+    elsewhere: &Elsewhere,
+    now_s: u64,
+) -> Vec<Told> {
+    let mut ends = Vec::new();
+    for &last in open {
+        let id = last.problem.id();
+        let must_wait = last.is_flapping() && now_s.abs_diff(last.told_s) < SOON_S;
+        let is_over = watch.rules_out(&id) && elsewhere.rules_out(&id);
+        if is_over && !must_wait && !lasts_in_members(&last.problem, watch) {
+            ends.push(Told {
+                told_s: now_s,
+                has_ended: true,
+                ..last.clone()
+            });
+        }
+    }
+    ends
+}
+
+// For rc.4: it has announced each set as one problem, which ends only with its last member.
+fn lasts_in_members(set: &Problem, watch: &ProblemWatch) -> bool {
+    let subject = &set.subject;
+    let has_members = set.is_one_of_many() && !set.is(ProblemCode::SnapshotsPaused);
+    let is_set = has_members || set.is(ProblemCode::MoveWaits);
+    if !is_set || subject.item.is_some() || subject.disk.is_some() {
+        return false;
+    }
+
+    watch.suspected().any(|member| {
+        let is_in_fs = subject.fs.is_none() || subject.fs == member.subject.fs;
+        let is_on_nodes = subject.nodes.is_empty() || subject.nodes == member.subject.nodes;
+        member.code == set.code_name() && is_in_fs && is_on_nodes
+    })
+}
+
 impl Alert {
     pub(super) fn due(
         book: &AlertBook,
@@ -132,6 +192,11 @@ impl Alert {
             if is_new && speakers.speak_for(problem) || is_muted(&problem.id()) {
                 continue;
             }
+            // Whenever this could arrive, it would no longer be true.
+            let item = problem.subject.item.as_deref();
+            if problem.is(ProblemCode::AlertsUndelivered) && item == Some(destination) {
+                continue;
+            }
 
             let mut word = Told {
                 destination: destination.into(),
@@ -151,7 +216,9 @@ impl Alert {
                 }
                 Some(last) => {
                     word.began_s = last.began_s;
-                    if problem.level > last.problem.level {
+                    let is_recent = |time_s| last.told_s < time_s && time_s <= now_s;
+                    let has_recurred = problem.happened_s.is_some_and(is_recent);
+                    if problem.level > last.problem.level || has_recurred {
                         alert.began.push(word);
                     } else {
                         needs_repetition |= age_s(last) >= REPEAT_S;
@@ -175,23 +242,22 @@ impl Alert {
             alert.repeated = std::mem::take(&mut alert.open);
         }
 
-        for last in open {
-            let id = last.problem.id();
-            let must_wait = last.is_flapping() && age_s(last) < SOON_S;
-            if watch.rules_out(&id) && elsewhere.rules_out(&id) && !must_wait {
-                alert.ended.push(Told {
-                    told_s: now_s,
-                    has_ended: true,
-                    ..last.clone()
-                });
-            }
-        }
+        alert.ended = ends_among(&open, watch, elsewhere, now_s);
 
         for words in [&mut alert.began, &mut alert.repeated, &mut alert.ended] {
             words.sort_by_key(|word| (std::cmp::Reverse(word.problem.level), word.began_s));
         }
-        let has_news = alert.news().next().is_some();
+        let has_news = !alert.repeated.is_empty() || alert.is_pressing(book, now_s);
         has_news.then_some(alert)
+    }
+
+    /// Whether it has news that cannot wait for further members of a set.
+    fn is_pressing(&self, book: &AlertBook, now_s: u64) -> bool {
+        let mut codes = BTreeSet::new();
+        self.news().any(|word| {
+            let is_urgent = word.problem.level >= Severity::Bad && !word.has_ended;
+            is_urgent || codes.insert(word.problem.code_name()) && !is_in_crowd(word, book, now_s)
+        })
     }
 
     /// Keeps the worst of the new stalls. One that names a disk is nearest to their cause.
@@ -442,6 +508,65 @@ mod tests {
         }
         assert_eq!(sent, [[1, 0, 0]]);
         assert_eq!(site.pass(2 * SOON_S, WELL), [[0, 0, 1]]);
+    }
+
+    /// The reports of both nodes while the first volumes are full.
+    fn full_volumes(count: usize) -> [Status; 2] {
+        let mut note = Problem::new(ProblemCode::QuotaFull, "what", "action").of_fs("dev");
+        for number in 0..count {
+            let member = note.member("what").of_item(format!("v{number}"));
+            note.members.push(member);
+        }
+        let mut status = report(&[]);
+        status.raise(note);
+        [status.clone(), status]
+    }
+
+    #[test]
+    fn each_member_has_its_alert_and_mute() {
+        let mut site = Site::default();
+        assert_eq!(site.pass_with(600, &full_volumes(1)), [[1, 0, 0]]);
+        assert_eq!(site.pass_with(600, &full_volumes(2)), [[1, 0, 0]]);
+
+        let pattern = MutePattern {
+            code: "quota_full".into(),
+            name: Some("v2".into()),
+        };
+        site.book.mute(pattern, None);
+        assert_eq!(site.pass_with(600, &full_volumes(4)), [[1, 0, 0]]);
+    }
+
+    #[test]
+    fn a_hundred_members_make_few_messages() {
+        let mut site = Site::default();
+        let mut sent = Vec::new();
+        for count in 1..=100 {
+            sent.extend(site.pass_with(15, &full_volumes(count)));
+        }
+        sent.extend(site.pass_with(CROWD_GATHER_S, &full_volumes(100)));
+        assert!(sent.len() <= 5, "{sent:?}");
+        assert_eq!(sent.iter().map(|counts| counts[0]).sum::<usize>(), 100);
+    }
+
+    #[test]
+    fn an_upgrade_resolves_no_set() {
+        let mut site = Site::default();
+        assert_eq!(site.pass_with(600, &full_volumes(0)), [[1, 0, 0]]);
+        assert_eq!(site.pass_with(600, &full_volumes(1)), [[1, 0, 0]]);
+        let ends = site.pass(600, WELL);
+        assert_eq!(ends.iter().map(|counts| counts[2]).sum::<usize>(), 2);
+    }
+
+    #[test]
+    fn a_second_loss_is_told() {
+        let mut site = Site::default();
+        for happened_s in [0, 700] {
+            let mut loss = Problem::new(ProblemCode::DataLost, "what", "action");
+            loss.happened_s = Some(happened_s);
+            let mut status = report(&[]);
+            status.raise(loss);
+            assert_eq!(site.pass_with(600, &[status.clone(), status]), [[1, 0, 0]]);
+        }
     }
 
     #[test]

@@ -1,20 +1,30 @@
 //! Writes the text of an alert, and its forms for mail and for webhooks. Pure.
 //!
 //! Invariant: a name stays text. It can begin no header and no line of its own, and means nothing
-//! to JSON or to Slack.
+//! to JSON. In a chat, it mentions nobody and hides no link.
 
 use super::book::Told;
 use super::due::Alert;
+use super::stories::{Story, stories_of};
 use node::report::preview::show_time;
-use node::report::problem::{Problem, Severity};
+use node::report::problem::{Problem, ProblemCode, Severity};
+use std::collections::BTreeSet;
 
 /// A message describes at most this many problems of each group.
 const PROBLEMS_MAX: usize = 10;
 const HEADLINE_LETTERS_MAX: usize = 100;
 /// The title also has the name of the cluster, and the number of further problems.
 const TITLE_LETTERS_MAX: usize = 200;
-/// ntfy turns a body above 4096 bytes into an attachment.
-const WEBHOOK_BYTES_MAX: usize = 3800;
+/// Discord refuses a text above 2000 letters. Slack and ntfy take more.
+const WEBHOOK_BYTES_MAX: usize = 2000;
+/// The end of a text that a webhook gets only in part.
+const CUT: &str = "...\n\n'pulsar status' shows the rest.\n";
+/// The length of each line if a text is too long for a webhook.
+const BRIEF_LETTERS_MAX: usize = 150;
+/// These words call a whole channel, even directly behind another word.
+const CROWDS: [&str; 4] = ["everyone", "here", "channel", "all"];
+/// It keeps a chat from reading two signs as one, and people do not see it.
+const ZERO_WIDTH_SPACE: char = '\u{200b}';
 const MAIL_COLUMNS: usize = 76;
 /// A line of a mail may have 998 bytes, and a letter takes up to four.
 const WORD_LETTERS_MAX: usize = 200;
@@ -48,42 +58,32 @@ fn shortened(text: &str, letters_max: usize) -> String {
 
 impl Message {
     pub(super) fn of(alert: &Alert, origin: &Origin, with_names: bool) -> Message {
-        let shown = |word: &Told| {
-            let mut problem = word.problem.clone();
-            if !with_names {
-                problem.hide_names();
-            }
-            problem
-        };
-
         let mut headline = None;
+        let mut count = 0_usize;
         let mut paragraphs = Vec::new();
         for (label, prefix, words) in [
             ("PROBLEM", "", &alert.began),
             ("STILL A PROBLEM", "still: ", &alert.repeated),
             ("RESOLVED", "resolved: ", &alert.ended),
         ] {
-            for word in words.iter().take(PROBLEMS_MAX) {
-                let problem = shown(word);
-                headline.get_or_insert_with(|| format!("{prefix}{}", what_of(&problem)));
-                paragraphs.push(paragraph(label, word, &problem));
+            let stories = stories_of(words);
+            count += stories.iter().map(|one| 1 + one.alike.len()).sum::<usize>();
+            for story in stories.iter().take(PROBLEMS_MAX) {
+                headline
+                    .get_or_insert_with(|| format!("{prefix}{}", what_of(story.first, with_names)));
+                paragraphs.push(paragraph(label, story, with_names));
             }
-            paragraphs.extend(rest_of(words));
+            paragraphs.extend(rest_of(stories.len()));
         }
 
         if !alert.open.is_empty() {
-            let mut lines = vec!["Also open:".to_owned()];
-            for problem in alert.open.iter().take(PROBLEMS_MAX).map(shown) {
-                lines.push(format!("- {} [{}]", what_of(&problem), problem.code_name()));
-            }
-            lines.extend(rest_of(&alert.open));
-            paragraphs.push(lines.join("\n"));
+            paragraphs.push(also_open(&alert.open, with_names));
         }
 
         let headline = headline.unwrap_or_default();
         let first_clause = headline.split("; ").next().unwrap_or_default();
         let mut headline = shortened(first_clause, HEADLINE_LETTERS_MAX);
-        if let more @ 1.. = alert.news().count().saturating_sub(1) {
+        if let more @ 1.. = count.saturating_sub(1) {
             headline += &format!(" (and {more} more)");
         }
         // One problem may only have given way to a worse one, and a phone shows just the title.
@@ -122,23 +122,44 @@ impl Message {
 
     /// The body for a webhook that takes plain text.
     pub(super) fn plain(&self) -> String {
-        if self.body.len() <= WEBHOOK_BYTES_MAX {
-            return self.body.clone();
-        }
-        let starts = self.body.char_indices().map(|(start, _)| start);
-        let end = starts
-            .take_while(|start| *start <= WEBHOOK_BYTES_MAX)
-            .last();
-        let kept = &self.body[..end.unwrap_or(0)];
-        format!("{kept}...\n\n'pulsar status' shows the rest.\n")
+        self.fitted(str::to_owned)
     }
 
     /// The body for Slack and its relatives. Some of them refuse any further key.
     pub(super) fn json(&self) -> String {
-        let text = format!("{}\n\n{}", self.title, self.plain());
-        let text = text.replace('&', "&amp;");
-        let text = text.replace('<', "&lt;").replace('>', "&gt;");
+        let title = shortened(&self.title, TITLE_LETTERS_MAX);
+        let text = self.fitted(|body| for_chat(&format!("{title}\n\n{body}")));
         serde_json::json!({ "text": text }).to_string()
+    }
+
+    /// Gives the body its `form` within the limit of a webhook. The details go first, so that the
+    /// text names as many problems as it can.
+    fn fitted(&self, form: impl Fn(&str) -> String) -> String {
+        let whole = form(&self.body);
+        if whole.len() <= WEBHOOK_BYTES_MAX {
+            return whole;
+        }
+
+        let mut brief = String::new();
+        for paragraph in self.body.split("\n\n") {
+            let head = paragraph.lines().next().unwrap_or_default();
+            if head.ends_with(']') {
+                brief += &format!("{}\n", brief_line(head));
+            }
+        }
+        // The first paragraph is the worst one, and keeps its remedy if there is space.
+        let first = self.body.split("\n\n").next().unwrap_or_default();
+        let others = brief.split_once('\n').map_or("", |(_, others)| others);
+        let with_remedy = form(&format!("{first}\n\n{others}")) + CUT;
+        if with_remedy.len() <= WEBHOOK_BYTES_MAX {
+            return with_remedy;
+        }
+
+        let mut text = form(&brief);
+        while text.len() + CUT.len() > WEBHOOK_BYTES_MAX {
+            text.pop();
+        }
+        text + CUT
     }
 
     /// The mail with its headers. `sendmail` adds the sender and the date.
@@ -155,26 +176,110 @@ impl Message {
     }
 }
 
-fn what_of(problem: &Problem) -> String {
-    one_line(&problem.what_sentence().plain)
+/// Shortens the first line of a paragraph, and keeps its code.
+fn brief_line(head: &str) -> String {
+    let (what, code) = head.rsplit_once(" [").unwrap_or((head, "]"));
+    format!("{} [{code}", shortened(what, BRIEF_LETTERS_MAX))
 }
 
-fn paragraph(label: &str, word: &Told, problem: &Problem) -> String {
-    let mut text = format!("{label}: {} [{}]", what_of(problem), problem.code_name());
-    text += &format!("\nIt began at {}.", show_time(word.began_s));
-    if word.has_ended {
-        return text;
-    }
+/// Makes a text mean nothing to a chat. An `@` within a word stays, so that people can copy a
+/// command with `FS@SNAPSHOT`.
+fn for_chat(text: &str) -> String {
+    let mut safe = String::new();
+    for (at, letter) in text.char_indices() {
+        match letter {
+            '&' => safe += "&amp;",
+            '<' => safe += "&lt;",
+            '>' => safe += "&gt;",
+            _ => safe.push(letter),
+        }
 
-    if word.is_flapping() {
-        text += " It keeps coming back, so its end is reported after an hour at the earliest.";
+        let rest = &text[at + letter.len_utf8()..];
+        let calls_crowd = || {
+            let word = String::from_iter(rest.chars().take_while(char::is_ascii_alphabetic));
+            CROWDS
+                .iter()
+                .any(|crowd| word.to_ascii_lowercase().starts_with(crowd))
+        };
+        let is_in_word = text[..at].ends_with(|before: char| before.is_ascii_alphanumeric());
+        let is_mention = letter == '@' && (!is_in_word || calls_crowd());
+        if is_mention || letter == ']' && rest.starts_with('(') {
+            safe.push(ZERO_WIDTH_SPACE);
+        }
     }
-    let action = one_line(&problem.action_sentence().plain);
-    format!("{text}\nTo do: {action}")
+    safe
 }
 
-fn rest_of(words: &[Told]) -> Option<String> {
-    let rest = words.len().saturating_sub(PROBLEMS_MAX);
+/// A problem as its destination may see it.
+fn shown(word: &Told, with_names: bool) -> Problem {
+    let mut problem = word.problem.clone();
+    if !with_names {
+        problem.hide_names();
+    }
+    problem
+}
+
+fn what_of(word: &Told, with_names: bool) -> String {
+    let problem = shown(word, with_names);
+    let mut what = problem.what_sentence().plain;
+    // Only the subject has the owner of a quota.
+    if let Some(owner) = problem.subject.item.as_ref().filter(|_| with_names)
+        && problem.is(ProblemCode::QuotaFull)
+        && !what.starts_with("volume ")
+    {
+        what += &format!(": {owner}");
+    }
+    one_line(&what)
+}
+
+fn paragraph(label: &str, story: &Story, with_names: bool) -> String {
+    let word = story.first;
+    let code = word.problem.code_name();
+    let what = what_of(word, with_names);
+    let mut lines = vec![format!("{label}: {what} [{code}]")];
+
+    if !story.effects.is_empty() {
+        let codes = story.effects.iter().map(|one| one.problem.code_name());
+        let codes = Vec::from_iter(BTreeSet::from_iter(codes));
+        lines.push(format!("This includes {}.", codes.join(" and ")));
+    }
+
+    let alike = story.alike.iter().map(|one| what_of(one, with_names));
+    let different = alike.filter(|other| *other != what);
+    let named = BTreeSet::from_iter(different.take(PROBLEMS_MAX));
+    lines.extend(named.iter().map(|other| format!("Likewise: {other}")));
+    if let unnamed @ 1.. = story.alike.len() - named.len() {
+        lines.push(format!("Likewise: {unnamed} more"));
+    }
+
+    let mut began = format!("It began at {}.", show_time(word.began_s));
+    if word.is_flapping() && !word.has_ended {
+        began += " It keeps coming back, so its end is reported after an hour at the earliest.";
+    }
+    lines.push(began);
+    if !word.has_ended {
+        let action = shown(word, with_names).action_sentence().plain;
+        lines.push(format!("To do: {}", one_line(&action)));
+    }
+    lines.join("\n")
+}
+
+fn also_open(words: &[Told], with_names: bool) -> String {
+    let stories = stories_of(words);
+    let mut lines = vec!["Also open:".to_owned()];
+    for Story { first, alike, .. } in stories.iter().take(PROBLEMS_MAX) {
+        let mut what = what_of(first, with_names);
+        if !alike.is_empty() {
+            what += &format!(" (and {} more)", alike.len());
+        }
+        lines.push(format!("- {what} [{}]", first.problem.code_name()));
+    }
+    lines.extend(rest_of(stories.len()));
+    lines.join("\n")
+}
+
+fn rest_of(count: usize) -> Option<String> {
+    let rest = count.saturating_sub(PROBLEMS_MAX);
     (rest > 0).then(|| format!("... and {rest} more."))
 }
 
@@ -201,7 +306,6 @@ fn wrapped(line: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::report::problem::ProblemCode;
 
     const ORIGIN: Origin = Origin {
         cluster: "c",
@@ -249,6 +353,52 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&message.json()).unwrap();
         let text = json["text"].as_str().unwrap();
         assert!(text.contains("\"ä\" &lt;!channel&gt;"), "{text}");
+    }
+
+    fn chat_text(message: &Message) -> String {
+        let json: serde_json::Value = serde_json::from_str(&message.json()).unwrap();
+        json["text"].as_str().unwrap().into()
+    }
+
+    #[test]
+    fn a_name_mentions_nobody() {
+        let text = chat_text(&message("/@anna/x@everyone/[a](b) dev@monday", 1));
+        for sign in ["@anna", "@everyone", "]("] {
+            assert!(!text.contains(sign), "{text}");
+        }
+        assert!(text.contains("dev@monday"), "{text}");
+    }
+
+    #[test]
+    fn each_text_fits_discord() {
+        for letter in ["a", "&", "@", "😀"] {
+            for (length, count) in [(50, 1), (700, 1), (60, 10), (200, 10), (5000, 500)] {
+                let text = chat_text(&message(&letter.repeat(length), count));
+                assert!(text.encode_utf16().count() <= 2000, "{text}");
+            }
+        }
+        let text = chat_text(&message(&"a".repeat(120), 10));
+        assert_eq!(text.matches("[mount_dead]").count(), 10, "{text}");
+    }
+
+    #[test]
+    fn one_cause_is_told_once() {
+        let of_dev = |code| Told {
+            problem: Problem::new(code, "what", "action").of_fs("dev"),
+            ..word("")
+        };
+        let mut began = vec![of_dev(ProblemCode::SnapshotsPaused); 5];
+        began.extend([ProblemCode::FsFull, ProblemCode::FsFilling].map(of_dev));
+        began.extend(vec![of_dev(ProblemCode::QuotaFull); 100]);
+        let alert = Alert {
+            began,
+            ..Alert::default()
+        };
+
+        let text = Message::of(&alert, &ORIGIN, false).plain();
+        assert_eq!(text.matches("PROBLEM").count(), 2, "{text}");
+        assert!(text.contains("[fs_full]\nThis includes fs_filling and snapshots_paused."));
+        assert!(text.contains("Likewise: 99 more"), "{text}");
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod due;
 mod message;
 mod orders;
 mod peers;
+mod stories;
 
 use crate::lazy_file::LazyFile;
 use crate::settings::Settings;
@@ -49,6 +50,8 @@ const RETRY_MIN: Duration = Duration::from_secs(15);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 /// How long the note about a failure stays if nothing has been sent since.
 const NOTE_KEPT: Duration = Duration::from_secs(86_400);
+/// After this many failures in a row, the other destinations hear of them.
+const FAILURES_TOLD: u32 = 3;
 
 /// This node's dealings with one destination.
 #[derive(Default)]
@@ -64,6 +67,10 @@ struct Setback {
     why: String,
     at: Instant,
     pause: Duration,
+    /// The same time by the date of the cluster.
+    at_s: u64,
+    /// How many deliveries have failed since any node has last succeeded.
+    failures: u32,
 }
 
 /// The daemon's part in the alerts.
@@ -287,6 +294,7 @@ impl Alerts {
     /// Delivers a message, and keeps the result for the note and the next attempt.
     async fn attempt(&self, to: &ListedDestination, message: &Message) -> Result<(), Undelivered> {
         let result = deliver(&to.destination, message).await;
+        let at_s = self.node.record_date_s();
         self.with_line(&to.id, |line| {
             let earlier = line.setback.take();
             let Err(Undelivered { why, .. }) = &result else {
@@ -298,6 +306,8 @@ impl Alerts {
             line.setback = Some(Setback {
                 why: why.clone(),
                 at: Instant::now(),
+                at_s,
+                failures: earlier.as_ref().map_or(0, |earlier| earlier.failures) + 1,
                 pause: earlier.map_or(RETRY_MIN, |earlier| RETRY_MAX.min(2 * earlier.pause)),
             });
         });
@@ -312,19 +322,37 @@ impl Alerts {
         lines.retain(|id, _| destinations.iter().any(|one| one.id == *id));
 
         let mut notes = Vec::new();
+        let mut undelivered = Vec::new();
         for ListedDestination { id, destination } in destinations {
-            let setback = lines.get(id).and_then(|line| line.setback.as_ref());
-            if let Some(Setback { why, .. }) = setback.filter(|last| last.at.elapsed() < NOTE_KEPT)
-            {
-                let what = format!(
-                    "the last delivery to {} {id} has failed: {why}",
-                    destination.kind
-                );
-                let action = "correct that, and run 'pulsar alert test'; the nodes keep trying \
-                              while a message is due";
-                notes.push(Problem::new(ProblemCode::AlertFailing, what, action).of_item(id));
+            let Some(line) = lines.get_mut(id) else {
+                continue;
+            };
+            let recent = line.setback.as_mut();
+            let Some(setback) = recent.filter(|last| last.at.elapsed() < NOTE_KEPT) else {
+                continue;
+            };
+
+            // Another node may have delivered meanwhile.
+            let has_got_ping = line.next_ping.is_some_and(|next| next > Instant::now());
+            if has_got_ping || self.book.lock().last_told_s(id) > Some(setback.at_s) {
+                setback.failures = 0;
+            }
+
+            let kind = destination.kind;
+            let why = &setback.why;
+            let what = format!("the last delivery to {kind} {id} has failed: {why}");
+            let action = "correct that, and run 'pulsar alert test'; the nodes keep trying while \
+                          a message is due";
+            notes.push(Problem::new(ProblemCode::AlertFailing, what, action).of_item(id));
+            if setback.failures >= FAILURES_TOLD {
+                let what = format!("the deliveries to {kind} {id} keep failing: {why}");
+                let note = Problem::new(ProblemCode::AlertsUndelivered, what, action);
+                undelivered.push(note.of_item(id));
             }
         }
+        self.node
+            .set_own_notes(ProblemCode::AlertsUndelivered, undelivered);
+
         if let Some(path) = &self.damaged_file
             && destinations.is_empty()
         {

@@ -12,7 +12,7 @@ use node::report::alerts::{
 };
 use node::report::answer::Answer;
 use node::report::size::duration;
-use node::report::status::{ProblemCode, SCHEMA_VERSION, Severity, Status};
+use node::report::status::{Problem, ProblemCode, SCHEMA_VERSION, Severity, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,7 +138,8 @@ impl Alerts {
         }
 
         let is_suspected = self.watch.borrow().suspected().any(|id| pattern.covers(id));
-        let mut shown = status.problems.iter().chain(&status.notes);
+        let shown = status.problems.iter().chain(&status.notes);
+        let mut shown = shown.flat_map(Problem::announced);
         let is_in_use = is_suspected || shown.any(|problem| pattern.covers(&problem.id()));
         if let Some(name) = &pattern.name
             && is_new

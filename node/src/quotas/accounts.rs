@@ -195,6 +195,11 @@ impl Accounts {
         self.all.get(&subject)?.path.clone().filter(|_| is_public)
     }
 
+    /// The path of a directory, which only root may know.
+    pub fn path_of(&self, subject: Subject) -> Option<&str> {
+        self.all.get(&subject)?.path.as_deref()
+    }
+
     /// The accounts of the directories, with their paths.
     pub fn directories(&self) -> Vec<QuotaStatus> {
         self.all

@@ -107,6 +107,13 @@ pub struct Problem {
     /// Whether it only adds a detail to another problem of the same report, whose alert is enough.
     #[serde(skip)]
     pub is_detail: bool,
+    /// If it sums up a set, one problem for each member. These get the events and the alerts in its
+    /// place, so that one lasting member hides no new one.
+    #[serde(skip)]
+    pub members: Vec<Problem>,
+    /// When it has last happened, in seconds since 1970, if a repetition needs another alert.
+    #[serde(skip)]
+    pub happened_s: Option<u64>,
 }
 
 impl Problem {
@@ -128,6 +135,39 @@ impl Problem {
             public_what: None,
             public_action: None,
             is_detail: false,
+            members: Vec::new(),
+            happened_s: None,
+        }
+    }
+
+    /// Begins the problem of one member of its set. The caller adds the member to the subject.
+    #[must_use]
+    pub fn member(&self, what: impl Into<Sentence>) -> Problem {
+        let what = what.into();
+        Problem {
+            code: self.code.clone(),
+            level: self.level,
+            what: what.released,
+            action: self.action.clone(),
+            plain_what: Some(what.plain),
+            plain_action: self.plain_action.clone(),
+            subject: self.subject.clone(),
+            disks: Vec::new(),
+            devices: Vec::new(),
+            public_what: None,
+            public_action: self.public_action.clone(),
+            is_detail: self.is_detail,
+            members: Vec::new(),
+            happened_s: None,
+        }
+    }
+
+    /// The problems that get its events and alerts: its members, or else itself.
+    pub fn announced(&self) -> &[Problem] {
+        if self.members.is_empty() {
+            std::slice::from_ref(self)
+        } else {
+            &self.members
         }
     }
 
@@ -227,6 +267,11 @@ impl Problem {
     /// Whether it has one of these codes.
     pub fn is_any(&self, codes: &[ProblemCode]) -> bool {
         codes.iter().any(|code| self.is(*code))
+    }
+
+    /// Whether many problems with its code can come at once, so that an alert lists them together.
+    pub fn is_one_of_many(&self) -> bool {
+        self.code().is_some_and(|code| code.info().comes_in_numbers)
     }
 
     /// Whether it is a note, which never makes a report worse.

@@ -89,7 +89,18 @@ pub struct QuotaStatus {
     pub limit_files: Option<u64>,
 }
 
+/// A quota counts as full from this share on, because a write fails before the last block is used.
+const FULL: f64 = 0.99;
+
 impl QuotaStatus {
+    /// Whether writes fail, or are about to.
+    pub fn is_full(&self) -> bool {
+        self.fullness()
+            .into_iter()
+            .flatten()
+            .any(|part| part >= FULL)
+    }
+
     /// The use of space and of files, each as a part of its limit. The limit for every user or
     /// group has no use of its own.
     pub fn fullness(&self) -> [Option<f64>; 2] {

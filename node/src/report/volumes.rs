@@ -172,16 +172,33 @@ pub struct VolumeStatus {
     pub lacks_limit: bool,
 }
 
+/// A volume as the commands take it.
+pub fn full_name(fs: &str, name: &str) -> String {
+    if fs == FS_NAME {
+        name.into()
+    } else {
+        format!("{fs}:{name}")
+    }
+}
+
+/// Gives a problem one member for each of these volumes. `trouble` ends their sentences.
+fn with_members<'a>(
+    mut problem: Problem,
+    volumes: impl Iterator<Item = &'a VolumeStatus>,
+    trouble: &str,
+) -> Problem {
+    for VolumeStatus { fs, name, .. } in volumes {
+        let what = format!("volume {} {trouble}", full_name(fs, name));
+        let member = problem.member(what).of_fs(fs).of_item(name);
+        problem.members.push(member);
+    }
+    problem
+}
+
 /// Names the first volumes that have a problem. Returns `None` if there is none.
 fn named(volumes: &[VolumeStatus], has_problem: fn(&VolumeStatus) -> bool) -> Option<String> {
     let mut all = volumes.iter().filter(|volume| has_problem(volume));
-    let name = |volume: &VolumeStatus| {
-        if volume.fs == FS_NAME {
-            volume.name.clone()
-        } else {
-            format!("{}:{}", volume.fs, volume.name)
-        }
-    };
+    let name = |volume: &VolumeStatus| full_name(&volume.fs, &volume.name);
     let first = Vec::from_iter(all.by_ref().take(NAMED_MAX).map(name)).join(", ");
     match all.count() {
         0 => Some(first).filter(|first| !first.is_empty()),
@@ -222,11 +239,19 @@ fn add_driver_problems(driver: &DriverStatus, problems: &mut Vec<Problem>) {
         }
     }
 
-    for what in &report.broken {
-        let what = format!("on {node}, {what}");
+    for trouble in &report.broken {
+        let what = format!("on {node}, {trouble}");
         let action = format!("stop or restart these containers on {node}");
-        problems.push(Problem::new(ProblemCode::VolumeBroken, what, action).of_node(node));
+        let mut problem = Problem::new(ProblemCode::VolumeBroken, what, action).of_node(node);
+        problem.subject.item = broken_volume(trouble).map(String::from);
+        problems.push(problem);
     }
+}
+
+/// The volume in a sentence of a driver, which sends no other form of it.
+fn broken_volume(trouble: &str) -> Option<&str> {
+    let (_, rest) = trouble.split_once(" of ")?;
+    rest.split([' ', ',']).next()
 }
 
 fn add_size_problems(status: &mut Status, volumes: &[VolumeStatus]) {
@@ -253,14 +278,22 @@ fn add_size_problems(status: &mut Status, volumes: &[VolumeStatus]) {
     if let Some(names) = named(volumes, |volume| volume.is_over_size) {
         let what = format!("these volumes are over their size, so no file there can grow: {names}");
         let action = "raise the size with 'pulsar volume resize', or remove files";
-        problems.push(Problem::new(ProblemCode::VolumeOverSize, what, action));
+        let problem = Problem::new(ProblemCode::VolumeOverSize, what, action);
+        let members = volumes.iter().filter(|volume| volume.is_over_size);
+        problems.push(with_members(problem, members, "is over its size"));
     }
 
     if let Some(names) = named(volumes, |volume| volume.lacks_limit) {
         let what = format!("these volumes have a size, but no quota that enforces it: {names}");
         let action = "start their containers, which sets it, or run the commands that 'pulsar \
                       volume list' prints";
-        problems.push(Problem::new(ProblemCode::VolumeWithoutQuota, what, action));
+        let problem = Problem::new(ProblemCode::VolumeWithoutQuota, what, action);
+        let members = volumes.iter().filter(|volume| volume.lacks_limit);
+        problems.push(with_members(
+            problem,
+            members,
+            "has a size, but no quota that enforces it",
+        ));
     }
 }
 

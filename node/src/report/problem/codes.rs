@@ -21,6 +21,8 @@ pub struct CodeInfo {
     pub is_announced_note: bool,
     /// Whether it sums up a longer time, so that its event need not wait until it has lasted.
     pub begins_at_once: bool,
+    /// Whether one cause or one busy day can bring many of them, such as one for each quota.
+    pub comes_in_numbers: bool,
     /// What it means, in Markdown. Links start from `docs/reference`.
     pub meaning: &'static str,
     /// What to do, likewise.
@@ -35,6 +37,7 @@ const USUAL: CodeInfo = CodeInfo {
     names_drives: true,
     is_announced_note: false,
     begins_at_once: false,
+    comes_in_numbers: false,
     meaning: "",
     remedy: "",
 };
@@ -210,6 +213,16 @@ problem_codes! {
         remedy: "Correct the cause, and run `pulsar alert test`, which shows more of the error. \
             Each node must be able to deliver, because it may be the only one left.",
     }
+    AlertsUndelivered = "alerts_undelivered" {
+        topic: ProblemTopic::Nodes,
+        severity: Severity::Ok,
+        is_announced_note: true,
+        meaning: "A note, with an alert to the other destinations: a node has failed three times \
+            in a row to deliver to a destination, and no other node has succeeded meanwhile. The \
+            note ends with the next delivery there, or a day after the last attempt.",
+        remedy: "Correct the cause, and run `pulsar alert test`. If the destination is gone for \
+            good, remove it with `pulsar alert remove`.",
+    }
     HookFailing = "hook_failing" {
         topic: ProblemTopic::Nodes,
         severity: Severity::Ok,
@@ -275,6 +288,7 @@ problem_codes! {
     PathMtu = "path_mtu" {
         topic: ProblemTopic::Network,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "A path drops large packets, as a switch port without jumbo frames does. The data \
             moves more slowly, over UDP.",
         remedy: "Give the network cards and the switch ports the same MTU. The data then returns \
@@ -349,6 +363,7 @@ problem_codes! {
     DiskInMemory = "disk_in_memory" {
         topic: ProblemTopic::Disks,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "A disk is on tmpfs or on a RAM disk, so a reboot erases it. If all disks are, \
             this is only a note.",
         remedy: "Unless this is a trial, run `pulsar disk add PATH` on that node, and then `pulsar \
@@ -371,6 +386,7 @@ problem_codes! {
     ScrubOverdue = "scrub_overdue" {
         topic: ProblemTopic::Disks,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "A disk's [scrub](../operate/disks.md#the-scrub) is overdue by `scrub_days`, and \
             by at least a week. For a new or upgraded disk, the time counts from its first day. \
             Pausing the scrub, or `scrub_days = 0`, ends the warning.",
@@ -514,11 +530,12 @@ problem_codes! {
         severity: Severity::Ok,
         without_quorum: WithoutQuorum::Dropped,
         is_announced_note: true,
+        comes_in_numbers: true,
         meaning: "A note, with an alert: a user, a group, a directory or a volume has used at \
             least 99 % of its quota. Writes beyond the limit fail with `EDQUOT`.",
-        remedy: "`pulsar quota list` shows the owner. Remove files, or raise the limit. If full \
-            quotas are normal there, run `pulsar alert mute quota_full NAME` with the name of the \
-            file system.",
+        remedy: "`pulsar quota list` shows the owner. Remove files, or raise the limit. Each \
+            quota has its own alert. If it is meant to be full, run `pulsar alert mute quota_full \
+            NAME` with a volume, `user:ID`, `group:ID`, a directory's path, or a whole file system.",
     }
     FsFull = "fs_full" {
         topic: ProblemTopic::Space,
@@ -558,6 +575,7 @@ problem_codes! {
     SnapshotsPaused = "snapshots_paused" {
         topic: ProblemTopic::Space,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "The snapshot schedule of a file system has paused. It does so below 5 % of free \
             space, and at 250 snapshots. A schedule with `--path` also leaves out each directory \
             that is missing or has no quota.",
@@ -635,6 +653,7 @@ problem_codes! {
     ProgramsBlocked = "programs_barred" {
         topic: ProblemTopic::Losses,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "Some programs have lost changes or locks, and would go on as if they still had \
             them. To prevent that, the node fails their calls with `EIO`: they are barred. The \
             problem names them with their systemd units. Other programs continue.",
@@ -958,6 +977,7 @@ problem_codes! {
     VolumeBroken = "volume_broken" {
         topic: ProblemTopic::Volumes,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "Containers get errors from a volume, and the driver cannot fix that. Another \
             node has taken the volume, or the volume forbids restarts.",
         remedy: "Stop or restart these containers.",
@@ -965,6 +985,7 @@ problem_codes! {
     VolumeOverSize = "volume_over_size" {
         topic: ProblemTopic::Volumes,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "A volume has more bytes or files than its size allows, for example after a \
             restore. No file there can grow.",
         remedy: "Run `pulsar volume resize`, or remove files.",
@@ -972,6 +993,7 @@ problem_codes! {
     VolumeWithoutQuota = "volume_without_quota" {
         topic: ProblemTopic::Volumes,
         severity: Severity::Warning,
+        comes_in_numbers: true,
         meaning: "A volume has a size, but no quota enforces it. It came from a replica or a \
             backup, or somebody has removed its quota.",
         remedy: "Its next container sets the quota. `pulsar volume list` prints a command that \

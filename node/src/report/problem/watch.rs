@@ -271,7 +271,8 @@ impl Tracked {
 }
 
 impl ProblemWatch {
-    /// The problems of a report that get events. The worst part speaks for a problem with several.
+    /// The problems of a report that get events. The worst part speaks for a problem with several,
+    /// and the members of a set speak for themselves.
     pub fn announced_in(status: &Status) -> BTreeMap<ProblemId, &Problem> {
         let notes = status.notes.iter().filter(|note| {
             let code = note.code();
@@ -279,7 +280,8 @@ impl ProblemWatch {
         });
 
         let mut found = BTreeMap::<ProblemId, &Problem>::new();
-        for problem in status.problems.iter().chain(notes) {
+        let all = status.problems.iter().chain(notes);
+        for problem in all.flat_map(Problem::announced) {
             let worst = found.entry(problem.id()).or_insert(problem);
             if problem.level > worst.level {
                 *worst = problem;

@@ -71,6 +71,19 @@ impl BlockedStatus {
         groups.into_values().take(REPORTED_MAX).collect()
     }
 
+    /// Processes come and go, so only a unit gets an identity of its own.
+    fn as_member_of(&self, all: &Problem) -> Problem {
+        let Some(unit) = self.unit.as_ref().filter(|unit| unit.ends_with(".service")) else {
+            return all.member(all.what_sentence());
+        };
+        let BlockedStatus {
+            node, fs, reason, ..
+        } = self;
+        let name = self.name();
+        let what = format!("after a loss, node {node} refuses calls of {name} in {fs}: {reason}");
+        all.member(what).of_item(unit)
+    }
+
     fn name(&self) -> String {
         let place = self
             .unit
@@ -103,11 +116,11 @@ pub(super) fn report(status: &mut Status, blocked: &[BlockedStatus]) {
         let action = "kill these programs and start them again, or let the setting \
                       'restart_units' do that; in a shell, log in again, or put 'setsid -w' \
                       before a command; 'pulsar losses' lists the files";
-        status.problems.push(
-            Problem::new(ProblemCode::ProgramsBlocked, what, action)
-                .of_node(&of_mount[0].node)
-                .of_fs(&of_mount[0].fs),
-        );
+        let mut problem = Problem::new(ProblemCode::ProgramsBlocked, what, action)
+            .of_node(&of_mount[0].node)
+            .of_fs(&of_mount[0].fs);
+        problem.members = Vec::from_iter(of_mount.iter().map(|one| one.as_member_of(&problem)));
+        status.problems.push(problem);
     }
 
     let names = BTreeSet::from_iter(

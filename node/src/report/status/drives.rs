@@ -73,6 +73,9 @@ pub(super) fn describe(status: &mut Status, config: &Config, inventory: &Invento
 
     for problem in status.problems.iter_mut().chain(&mut status.notes) {
         name_drives(problem, config, inventory);
+        for member in &mut problem.members {
+            name_drives(member, config, inventory);
+        }
     }
 }
 

@@ -101,11 +101,22 @@ fn waiting_for_worn_disks(drops: &[PendingDrop]) -> Option<Problem> {
         list(going.iter().map(DiskId::to_string)),
         list(worn.iter().map(DiskId::to_string)),
     );
-    let action = format!(
-        "replace the worn disk with 'pulsar disk replace {first} PATH' on its node, or remove it \
-         with 'pulsar disk remove {first}'"
-    );
-    let problem = Problem::new(ProblemCode::MoveWaits, what, action);
+    let way_to_replace = |disk: DiskId| {
+        format!(
+            "replace the worn disk with 'pulsar disk replace {disk} PATH' on its node, or remove \
+             it with 'pulsar disk remove {disk}'"
+        )
+    };
+    let mut problem = Problem::new(ProblemCode::MoveWaits, what, way_to_replace(first));
+    // An absent disk has a problem of its own, but a worn one may have only this.
+    for disk in worn.iter() {
+        let mut member = problem
+            .member(problem.what_sentence())
+            .naming_disks([*disk]);
+        member.subject.disk = Some(*disk);
+        member.set_action(way_to_replace(*disk));
+        problem.members.push(member);
+    }
     Some(problem.naming_disks(&going | &worn))
 }
 

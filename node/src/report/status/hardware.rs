@@ -85,7 +85,17 @@ fn narrow_paths(config: &Config, facts: &Facts) -> Option<Problem> {
         "check the MTU of the network cards ('ip link') and switch ports of {suspects}; no card \
          may have a larger MTU than any port or tunnel on the way"
     );
-    Some(Problem::new(ProblemCode::PathMtu, what, action))
+    let mut problem = Problem::new(ProblemCode::PathMtu, what, action);
+    for [a, b] in &paths {
+        let what = format!(
+            "the network drops large packets between {} and {}",
+            name(a),
+            name(b)
+        );
+        let member = problem.member(what).of_nodes(config, [*a, *b]);
+        problem.members.push(member);
+    }
+    Some(problem)
 }
 
 fn full_system_disks(config: &Config, facts: &Facts) -> Vec<Problem> {
@@ -137,9 +147,15 @@ fn disks_in_memory(config: &Config, facts: &Facts) -> Option<Problem> {
     );
     let action = "unless this is a trial, run 'pulsar disk add PATH' on that node, and then \
                   'pulsar disk remove DISK'";
-    let mut problem = Problem::new(ProblemCode::DiskInMemory, what, action);
+    let mut problem = Problem::new(ProblemCode::DiskInMemory, what, action).with_severity(severity);
+    for (node, path) in &devices {
+        let name = node_name(config, *node);
+        let what = format!("a reboot erases the disk {path} on {name}, which lies in memory");
+        let member = problem.member(what).of_device(config, *node, path);
+        problem.members.push(member);
+    }
     problem.devices = devices;
-    Some(problem.with_severity(severity))
+    Some(problem)
 }
 
 fn resized_disks(config: &Config, facts: &Facts) -> Vec<Problem> {

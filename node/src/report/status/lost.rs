@@ -22,6 +22,7 @@ pub(super) fn problem(loss: &Loss) -> Problem {
     let what = Sentence::worded(|wording| loss.dated(wording));
     let mut problem = Problem::new(ProblemCode::DataLost, what, action).of_node(&loss.node);
     problem.subject.fs.clone_from(&loss.fs);
+    problem.happened_s = Some(loss.time_ms / 1000);
     problem
 }
 

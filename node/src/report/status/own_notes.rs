@@ -1,6 +1,6 @@
 //! Adds the notes that the daemons raise about themselves, such as a hook that cannot run.
 
-use super::{Facts, Problem, list};
+use super::{Facts, Problem, ProblemCode, list};
 use cluster::{Config, NodeId};
 
 /// Nodes with the same note share it, because they are usually set up alike.
@@ -14,7 +14,12 @@ pub(super) fn add_notes(config: &Config, facts: &Facts, out: &mut Vec<Problem>) 
     }
 
     for (note, nodes) in shared {
-        let mut note = note.clone().of_nodes(config, nodes);
+        let mut note = note.clone();
+        // The nodes fail one after the other, which must not change the identity of an alert.
+        if note.is(ProblemCode::AlertsUndelivered) {
+            note.members = vec![note.clone()];
+        }
+        let mut note = note.of_nodes(config, nodes);
         note.extend_what(&format!(" (on {})", list(&note.subject.nodes)));
         out.push(note);
     }

@@ -1,13 +1,24 @@
 //! Reports disks whose scrub is overdue or paused.
 
 use super::{Problem, ProblemCode, Status};
+use cluster::DiskId;
 
 pub(super) fn describe(status: &mut Status) {
     if let Some((disks, ids)) = status.disks_with(|facts| facts.scrub_overdue) {
         let what = format!("the scrub of {disks} is overdue, so damage there may go unnoticed");
         let action = "run 'pulsar scrub start', and let it finish; if it runs already, 'pulsar \
                       priority background' makes it faster";
-        status.raise(Problem::new(ProblemCode::ScrubOverdue, what, action).naming_disks(ids));
+        let mut problem = Problem::new(ProblemCode::ScrubOverdue, what, action).naming_disks(ids);
+        for disk in status.disks.iter().filter(|disk| disk.facts.scrub_overdue) {
+            let what = format!("the scrub of d{} on {} is overdue", disk.id, disk.node);
+            let mut member = problem
+                .member(what)
+                .of_node(&disk.node)
+                .naming_disks([DiskId(disk.id)]);
+            member.subject.disk = Some(DiskId(disk.id));
+            problem.members.push(member);
+        }
+        status.raise(problem);
     }
 
     if let Some((disks, ids)) = status.disks_with(|facts| facts.scrub_paused) {
@@ -20,9 +31,21 @@ pub(super) fn describe(status: &mut Status) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::problem::ProblemWatch;
     use crate::report::status::DiskFacts;
     use crate::report::status::assess;
     use crate::testing::{facts, three, view};
+
+    #[test]
+    fn each_overdue_disk_is_announced() {
+        let mut facts = facts();
+        for id in [1, 2] {
+            facts.disks.entry(id).or_default().scrub_overdue = true;
+        }
+        let status = assess(&view(three()), &facts);
+        assert_eq!(status.problems.len(), 1);
+        assert_eq!(ProblemWatch::announced_in(&status).len(), 2);
+    }
 
     #[test]
     fn only_an_overdue_scrub_warns() {

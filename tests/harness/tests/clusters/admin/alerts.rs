@@ -8,6 +8,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
 /// `subjects` lists the mails without the tests, and `told N TEXT` waits for mail number N.
+/// `news LABEL CODE FILE` counts the paragraphs that tell of a code.
 const PREAMBLE: &str = r#"
 export PATH="$PWD/bin:$PATH" no_proxy='*' NO_COLOR=1
 on() { node=$1; shift; "$program" --config "state/n$node/pulsar.toml" "$@"; }
@@ -16,6 +17,7 @@ soon() { for try in $(seq 200); do if eval "$1"; then return; fi; sleep 0.5; don
 lacks() { if grep -r -e "$@"; then exit 1; fi; }
 subjects() { grep '^Subject' mails | grep -v 'test from' || true; }
 told() { soon "subjects | sed -n $1p | grep ." && subjects | sed -n $1p | grep -E -e "$2" || { cat mails; exit 1; }; }
+news() { awk -v RS= "/^$1.*$2/ { count++ } END { print count + 0 }" "$3"; }
 count() { test "$(grep -c -e "$2" "$3")" = $1 || { cat "$3"; exit 1; }; }
 "#;
 
@@ -40,7 +42,7 @@ on 1 alert test > said; count 12 'delivered\|handed' said; count 3 'Subject.*tes
 on 1 alert add "$url/secret-flaky"
 if on 2 alert test > said; then exit 1; fi; count 3 'FAILED.*status 503' said
 on 1 status | grep 'status 503 (on n1, n2, n3).*alert_failing'; on 1 status -x
-on 1 alert add "$url/secret-hang"
+on 1 alert add "$url/secret-hang"; on 1 alert mute alerts_undelivered
 
 printf '#!/bin/sh\r\n' > state/n2/hooks.d.crlf; mkdir -m 755 state/n2/hooks.d
 install -m 755 state/n2/hooks.d.crlf state/n2/hooks.d/crlf; install -m 644 bin/sendmail state/n2/hooks.d/plain
@@ -128,6 +130,24 @@ soon 'on 1 status | grep "pace of [34].[0-9] MiB a day, that lasts about 3 days"
 told 4 'resolved: pulsard has crashed'; count 1 '^STILL A PROBLEM: file system dev' mails
 "#;
 
+/// The first volume stays full. The flaky server refuses each alert meanwhile.
+const FIRST_VOLUME: &str = r#"
+on 1 alert add "$url/secret-flaky"
+for name in cache muted db; do on 1 volume create $name --size 2M; done; soon 'on 1 alert mute quota_full muted'
+if dd if=/dev/zero of="$(on 1 volume path cache)/file" bs=4k count=999 conv=fsync; then exit 1; fi
+told 1 'volume cache is full'
+"#;
+
+const SECOND_VOLUME: &str = r#"
+for name in muted db; do if dd if=/dev/zero of="$(on 1 volume path $name)/file" bs=4k count=999 conv=fsync; then exit 1; fi; done
+soon 'grep "^PROBLEM: volume db is full" mails'; lacks muted mails
+"#;
+
+const UNDELIVERED: &str = r#"
+soon 'grep "^PROBLEM: the deliveries to webhook .* keep failing" mails'
+touch recovered; on 1 alert test; soon '! on 1 status | grep alerts_undelivered'
+"#;
+
 const SERVICE: &str = "on 1 ha add job --on n1,n2 -- sleep 1000";
 
 /// Each spell is too short for an alert, but the daemons have it in at least one report.
@@ -163,7 +183,7 @@ if on 1 status -x > said; then exit 1; else test $? = 1; fi; grep 'writes accept
 "#;
 
 const EMPTIED: &str = r#"
-rm n1/filler; soon 'test "$(grep -c "^RESOLVED: file system" mails)" = 2'; subjects | wc -l > before
+rm n1/filler; soon 'test "$(news RESOLVED fs_full mails)$(news RESOLVED fs_filling mails)" = 11'; subjects | wc -l > before
 "#;
 
 const REBOOT: &str = r#"
@@ -185,7 +205,10 @@ told $(($(cat before) + 4)) 'resolved: node n1 cannot reach'
 /// Two problems can share a message to only one of the destinations, so this counts problems.
 const QUIET: &str = r#"
 sleep 45; test "$(subjects | wc -l)" = $(($(cat before) + 4)); test "$(cat before)" -le 6
-for file in mails secret-topic; do count 5 '^PROBLEM' $file; count 5 '^RESOLVED' $file; done
+for file in mails secret-topic; do
+    tr -d '\r' < $file > paragraphs; grep -v fs_filling $file > others; count 4 '^PROBLEM' others; count 4 '^RESOLVED' others
+    test "$(news PROBLEM fs_filling paragraphs)$(news RESOLVED fs_filling paragraphs)" = 11
+done
 for code in disk_faulted fs_filling fs_full node_down cut_off; do count 1 "began 1 $code" events; count 1 "ended 0 $code" events; done
 "#;
 
@@ -267,6 +290,16 @@ fn crashes_repeats_and_forecasts_are_told() {
         ..Options::default()
     };
     run_on(&options, &[NEXT_DAY, FORECAST]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn second_volumes_and_dead_destinations_are_told() {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    run_on(&options, &[FIRST_VOLUME, SECOND_VOLUME, UNDELIVERED]);
 }
 
 #[test]

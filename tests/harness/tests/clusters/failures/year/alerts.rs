@@ -64,7 +64,21 @@ impl Inbox {
             let labels = ["PROBLEM: ", "STILL A PROBLEM: ", "RESOLVED: "];
             labels.iter().any(|label| line.starts_with(label)) && line.ends_with(']')
         };
-        for line in mails.lines().filter(is_news).skip(self.read) {
+
+        // A paragraph also stands for the codes that it includes.
+        let mut news = Vec::new();
+        let mut head = "";
+        for line in mails.lines() {
+            if is_news(&line) {
+                head = line;
+                news.push(line.to_owned());
+            } else if let Some(codes) = line.strip_prefix("This includes ") {
+                let codes = codes.trim_end_matches('.').split(" and ");
+                news.extend(codes.map(|code| format!("{head} [{code}]")));
+            }
+        }
+
+        for line in news.iter().skip(self.read) {
             self.read += 1;
             journal.say(&format!("mail: {line}"));
             if !self.accept(line) {
