@@ -3,7 +3,7 @@
 # nothing without the history. The commit `last` is the last release. PULSAR_PREVIOUS names another directory for these files.
 set -eu
 commit=$1
-[ "$commit" != last ] || commit=9588966290e431d679b979b9ea4b4c8f4d0fea57
+[ "$commit" != last ] || commit=c4d81206e1fd555288e529c2e4135898dc133f0c
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-$PWD/target}
 previous=${PULSAR_PREVIOUS:-$target/previous}

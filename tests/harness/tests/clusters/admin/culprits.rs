@@ -2,7 +2,7 @@
 
 use crate::backups::quotas::cost;
 use crate::common::{pulsar, soon};
-use crate::releases::upgrades::{release, running};
+use crate::releases::upgrades::{THIRD_CANDIDATE, release, running};
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -157,9 +157,9 @@ fn bytes_and_flushes_agree(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: builds an old release"]
 fn top_tolerates_older_nodes() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(THIRD_CANDIDATE) else {
         return;
     };
     let (installed, cluster) = running(&previous);

@@ -4,7 +4,7 @@ mod lost_blocks;
 
 use crate::common::*;
 use crate::disks::damage::find_blocks;
-use crate::releases::upgrades::{release, running};
+use crate::releases::upgrades::{THIRD_CANDIDATE, release, running};
 use harness::cluster::{Options, RealCluster};
 use mirror::format::{Geometry, Label, TAGS_PER_BLOCK};
 use oracle::op::pattern;
@@ -205,9 +205,9 @@ fn a_zeroed_bitmap_harms_no_file() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: builds an old release"]
 fn the_upgrade_fills_hidden_holes() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(THIRD_CANDIDATE) else {
         return;
     };
     let (_installed, cluster) = running(&previous);

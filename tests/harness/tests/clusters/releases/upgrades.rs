@@ -15,6 +15,9 @@ const FIRST_CANDIDATE: &str = "ca0d527b45eda47323b3187089b7f3bd16fea2e9";
 /// Version 1.0.0-rc.2.
 pub(crate) const SECOND_CANDIDATE: &str = "5ea97d53d41c40b77e4e39474232c62d35f912cd";
 
+/// Version 1.0.0-rc.3.
+pub(crate) const THIRD_CANDIDATE: &str = "9588966290e431d679b979b9ea4b4c8f4d0fea57";
+
 /// The path of a release's program. `None` if this checkout lacks the history.
 pub(crate) fn release(commit: &str) -> Option<String> {
     let program = built("tests/previous.sh", &[commit]).display().to_string();

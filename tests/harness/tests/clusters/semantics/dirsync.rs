@@ -3,13 +3,10 @@
 
 use crate::common::{SOON, pulsar, refused, soon};
 use crate::failures::blocking::{Session, crash_at_once};
-use crate::releases::upgrades::{release, running};
+use crate::releases::upgrades::{THIRD_CANDIDATE, release, running};
 use crate::semantics::kernels::source;
 use harness::cluster::{Options, RealCluster, sh, within};
 use std::fs;
-
-/// Version 1.0.0-rc.3, the last one without the option.
-const THIRD_CANDIDATE: &str = "9588966290e431d679b979b9ea4b4c8f4d0fea57";
 
 fn one_node() -> RealCluster {
     RealCluster::up(&Options {
@@ -105,7 +102,7 @@ fn dirsync_outlives_remounts_and_daemons() {
 
 /// The new program is installed, but nobody has restarted the daemon yet.
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: builds an old release"]
 fn dirsync_warns_of_an_older_daemon() {
     let Some(previous) = release(THIRD_CANDIDATE) else {
         return;
