@@ -6,7 +6,9 @@ pub(crate) mod clocks;
 use crate::peers::Wire;
 use crate::questions::{Envelope, GcReply, GrantsReply, LocksReply, LossesReply, NodeFacts, Reply};
 use crate::report::status::Facts;
-use cluster::config::{Config, DiskInfo, FsInfo, Member, MemberState, MirrorInfo, NodeInfo};
+use cluster::config::{
+    Config, DiskInfo, FsInfo, HealingSwitch, Level, Member, MemberState, MirrorInfo, NodeInfo,
+};
 use cluster::testing::fuzz::{Decoder, ones, variants};
 use cluster::{DiskId, Epoch, FsId, Incarnation, Layer, MirrorId, NodeId, View};
 use std::sync::Arc;
@@ -17,8 +19,10 @@ pub fn three() -> Config {
         cluster: [1; 16],
         name: "test".into(),
         epoch: Epoch(7),
+        level: Level::OWN,
         ..Config::default()
     };
+    config.stand_ins.switch = HealingSwitch::On;
     for i in 1..=3 {
         config.nodes.insert(
             NodeId(i),

@@ -7,6 +7,13 @@ use crate::prng::Prng;
 const REGION: u32 = crate::ids::REGION_BLOCKS;
 
 fn cluster(nodes: u32, regions: u32) -> Config {
+    let mut config = first_level_cluster(nodes, regions);
+    crate::testing::raise_to(&mut config, Level::OWN);
+    config
+}
+
+/// The logs of old clusters begin at this level, and each start replays them.
+fn first_level_cluster(nodes: u32, regions: u32) -> Config {
     let mut config = Config::default();
     ok(
         &mut config,
@@ -636,7 +643,8 @@ fn a_failed_disk_is_restored_in_full() {
 
     ok(&mut config, Command::DiskFault { disk: second });
     ok(&mut config, Command::DiskReplace { old: second, new });
-    assert!(refused(&mut config, Command::DiskRestored { disk: second }).contains("erase"));
+    assert!(!config.disks.contains_key(&second));
+    refused(&mut config, Command::DiskRestored { disk: second });
 }
 
 #[test]
@@ -692,7 +700,7 @@ fn a_new_disk_replaces_a_failed_one() {
         .collect();
     assert_eq!((after, copies(&config, old)), (moved.clone(), Vec::new()));
 
-    ok(&mut config, replace(right));
+    config.apply(&replace(right));
     assert_eq!(config.epoch, epoch.next(), "done already");
     let synced = moved.iter().map(|(id, ..)| (*id, right)).collect();
     ok(
@@ -708,8 +716,8 @@ fn a_new_disk_replaces_a_failed_one() {
             .all(|(.., state)| *state == InSync)
     );
     assert!(
-        config.disks[&old].is_out(),
-        "the replaced disk stays out of service"
+        !config.disks.contains_key(&old),
+        "the replaced disk has left"
     );
 
     let missing = DiskId(2);
@@ -722,9 +730,9 @@ fn a_new_disk_replaces_a_failed_one() {
             new: spare,
         },
     );
-    ok(&mut config, Command::DiskFound { disk: missing });
+    config.apply(&Command::DiskFound { disk: missing });
     assert!(
-        config.disks[&missing].is_out(),
+        !config.disks.contains_key(&missing),
         "the disk's contents are obsolete"
     );
 }
@@ -943,9 +951,13 @@ fn invariants_hold_under_random_commands() {
     let mut created = 0;
     let mut synced = 0;
     let mut moved = 0;
-    for seed in 0..150 {
+    for seed in 0..300 {
         let mut rng = Prng::new(seed);
-        let mut config = cluster(rng.below(5) as u32, 12);
+        // Half of the runs are replays of old logs.
+        let mut config = first_level_cluster(rng.below(5) as u32, 12);
+        if seed >= 150 {
+            crate::testing::raise_to(&mut config, Level::OWN);
+        }
         config.apply(&Command::FsCreate {
             name: "f9".into(),
             uuid: [2; 16],

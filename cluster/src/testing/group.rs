@@ -2,7 +2,7 @@
 
 use super::{Rng, SimClock, SimEndpoint, SimNet};
 use crate::config::{
-    Applied, Command, Config, DiskInfo, FsInfo, Member, MemberState, MirrorInfo, NodeInfo,
+    Applied, Command, Config, DiskInfo, FsInfo, Level, Member, MemberState, MirrorInfo, NodeInfo,
 };
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use crate::node::{Cluster, Layer, ProposeError, View};
@@ -24,6 +24,7 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
         name: "sim".into(),
         epoch: Epoch(1),
         cluster: [7; 16],
+        level: Level::OWN,
         ..Config::default()
     };
     for n in 1..=nodes {
@@ -79,6 +80,13 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
     config.next.mirror = nodes + 1;
     config.next.fs = 2;
     config
+}
+
+/// Raises the feature level step by step, as the daemons do.
+pub fn raise_to(config: &mut Config, level: Level) {
+    while config.level < level {
+        assert_eq!(config.apply(&config.raise()), Applied::Ok);
+    }
 }
 
 /// A scripted cluster, which replaces membership in tests of the layers above it. The test decides

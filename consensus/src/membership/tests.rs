@@ -41,6 +41,7 @@ fn config(nodes: u32) -> Config {
     config.apply(&Command::Recovered {
         epoch: config.epoch,
     });
+    cluster::testing::raise_to(&mut config, cluster::config::Level::OWN);
     config
 }
 

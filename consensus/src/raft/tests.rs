@@ -28,6 +28,12 @@ const TIMING: RaftTiming = RaftTiming {
 };
 
 fn first_config() -> Config {
+    let mut config = config_at_first_level();
+    cluster::testing::raise_to(&mut config, cluster::config::Level::OWN);
+    config
+}
+
+fn config_at_first_level() -> Config {
     let mut config = Config::default();
     config.apply(&Command::Init {
         cluster: [1; 16],
@@ -319,7 +325,11 @@ fn one_node_restarts_with_its_state() {
     let before = net.cores[&1].machine().clone();
     net.start(1);
     net.run(30);
-    assert_eq!(net.cores[&1].machine(), &before);
+
+    // The new term adds an entry to the history.
+    let mut after = net.cores[&1].machine().clone();
+    after.history.clone_from(&before.history);
+    assert_eq!(after, before);
 }
 
 #[test]
@@ -475,7 +485,7 @@ fn random_crashes_and_cuts_keep_one_history() {
 #[test]
 fn states_of_older_versions_are_read() {
     let mut machine = Machine::default();
-    machine.config.clone_from(&first_config());
+    machine.config.clone_from(&config_at_first_level());
     let bytes = encode_machine(&machine).unwrap();
     assert_eq!(decode_machine(&bytes).unwrap().config, machine.config);
 

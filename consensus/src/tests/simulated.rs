@@ -111,6 +111,7 @@ impl World {
             node: NodeId(1),
             voter: true,
         });
+        cluster::testing::raise_to(&mut config, cluster::config::Level::OWN);
 
         let store = Arc::new(MemoryStore::new());
         store.save(bootstrap(config, NodeId(1))).await.unwrap();

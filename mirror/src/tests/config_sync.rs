@@ -9,7 +9,7 @@ use crate::shell::tasks::Tasks;
 use crate::testing::Fault;
 use crate::{REGION_BLOCKS, config_copy};
 use cluster::config::{
-    Applied, Class, ClassCommand, Config, Level, PlanStep, PoolCommand, SnapshotCommand, Title,
+    Applied, Class, ClassCommand, Config, PlanStep, PoolCommand, SnapshotCommand, Title,
 };
 use cluster::{Command, Epoch, FsId};
 use tokio::time::{sleep, timeout};
@@ -37,7 +37,6 @@ impl World {
     /// configuration.
     async fn take_snapshot(&self) {
         self.in_sync().await;
-        self.group.change(|config| config.level = Level::OWN);
         sleep(Duration::from_secs(1)).await;
         let attempt = self.group.config().attempt(FS);
         let title = Title {

@@ -8,7 +8,7 @@ use crate::shell::config_copy;
 use crate::shell::disk::reader::DiskReader;
 use crate::shell::disk::{Disk, Got};
 use crate::testing::Decay;
-use cluster::config::{Drainee, Level};
+use cluster::config::Drainee;
 use cluster::{Command, Epoch, FsId};
 
 /// Longer than the interval between two checkpoints.
@@ -18,12 +18,9 @@ const PAGES: u32 = 5;
 const OLD: u64 = 1;
 const NEW: u64 = 2;
 
-/// Three nodes at the newest level, whose pages are `OLD` and whose logs are empty.
+/// Three nodes whose pages are `OLD` and whose logs are empty.
 async fn cluster(copies: u32) -> World {
     let mut world = World::new(1, 3, copies).await;
-    while world.group.config().level < Level::OWN {
-        world.group.apply(&world.group.config().raise());
-    }
     restart(&mut world).await;
     commit(&world, OLD).await;
     tokio::time::sleep(A_WHILE).await;

@@ -419,6 +419,8 @@ async fn half_freed_blocks_are_not_offered() {
         .submit(M, group(vec![write(0, 1)]))
         .await
         .unwrap();
+    // The first question about a mirror waits until each disk knows it.
+    assert!(!is_offered().await);
     world.disks[&2].freeze();
 
     let freed = tokio::spawn(world.at(3).submit(M, group(vec![free(0)])));

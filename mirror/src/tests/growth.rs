@@ -2,14 +2,13 @@
 
 use super::*;
 use crate::REGION_BLOCKS;
-use cluster::config::{Applied, Level, PlanStep, PoolCommand};
+use cluster::config::{Applied, PlanStep, PoolCommand};
 
 #[tokio::test(start_paused = true)]
 async fn only_new_mirrors_wait_for_laggards() {
     let world = World::with_size(1, 3, 2, REGION_BLOCKS).await;
     let former = world.group.config().mirrors[&MirrorId(3)].clone();
     world.group.change(|config| {
-        config.level = Level::OWN;
         config.mirrors.remove(&MirrorId(3));
         for fs in config.filesystems.values_mut() {
             fs.mirrors.truncate(2);

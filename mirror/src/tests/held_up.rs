@@ -19,9 +19,6 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn writes_continue_without_a_full_disk() {
     let world = World::new(71, 3, 2).await;
-    world
-        .group
-        .change(|config| config.level = cluster::config::Level::OWN);
 
     let a = world.at(1);
     let mut events = world.nodes[&1].1.events();
@@ -92,9 +89,6 @@ async fn writes_continue_without_a_full_disk() {
 #[tokio::test(start_paused = true)]
 async fn reads_continue_when_all_disks_are_full() {
     let world = World::new(72, 2, 2).await;
-    world
-        .group
-        .change(|config| config.level = cluster::config::Level::OWN);
 
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
@@ -300,9 +294,6 @@ async fn recovery_skips_an_unresponsive_last_copy() {
 #[tokio::test(start_paused = true)]
 async fn own_hung_disk_blocks_no_region() {
     let world = World::new(79, 3, 2).await;
-    world
-        .group
-        .change(|config| config.level = cluster::config::Level::OWN);
     world.in_sync().await;
     world.disks[&1].freeze();
     within(120, world.at(1).region_free(M, 0)).await.unwrap();

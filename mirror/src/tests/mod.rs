@@ -6,7 +6,7 @@ use crate::format::format_disk;
 use crate::shell::mirror::{Mirror, MirrorOptions};
 use crate::testing::SimDisk;
 use bytes::Bytes;
-use cluster::config::MemberState;
+use cluster::config::{Level, MemberState};
 use cluster::testing::{FixedCluster, FixedGroup, Rng, SimNet, test_config};
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Layer, MirrorId, NodeId};
 use std::collections::BTreeMap;
@@ -59,8 +59,15 @@ impl World {
     }
 
     async fn with_size(seed: u64, nodes: u32, copies: u32, blocks: u32) -> World {
+        World::at_level(Level::OWN, seed, nodes, copies, blocks).await
+    }
+
+    /// Only a test of an upgrade asks for an older level.
+    async fn at_level(level: Level, seed: u64, nodes: u32, copies: u32, blocks: u32) -> World {
         let net = SimNet::new(seed);
-        let group = FixedGroup::new(&net, test_config(nodes, copies, blocks));
+        let mut config = test_config(nodes, copies, blocks);
+        config.level = level;
+        let group = FixedGroup::new(&net, config);
         group.set_auto(&[Layer::Sld, Layer::Fs]);
         let mut world = World {
             net,

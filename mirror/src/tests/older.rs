@@ -40,7 +40,6 @@ async fn accept(world: &World, index: u32) -> bool {
 /// Node 2 has returned, and node 1 has lost the tags of blocks 0 to 63. The even ones had changed.
 async fn with_older_versions() -> World {
     let mut world = half_changed(1).await;
-    world.group.change(|config| config.level = Level::OWN);
     zero_tags(&mut world, false).await;
     world.up(2).await;
     world.in_sync().await;
@@ -122,7 +121,6 @@ async fn older_versions_outlive_their_copy() {
 #[tokio::test(start_paused = true)]
 async fn reused_blocks_keep_no_foreign_contents() {
     let mut world = half_changed(2).await;
-    world.group.change(|config| config.level = Level::OWN);
     let overwrite = BlockWrite {
         data: Some(block(3000)),
         ..write(5, 1000)

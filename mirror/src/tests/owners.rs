@@ -2,25 +2,13 @@
 
 use super::*;
 use crate::api::Ownership;
-use cluster::config::PoolCommand;
 use cluster::{Command, FsId};
 
 const FS: FsId = FsId(1);
 
 /// Blocks 10 to 109 belong to owner 1. Node 3 has no copy of them.
-async fn owned(has_safeguards: bool) -> World {
-    let world = World::new(1, 3, 2).await;
-    let switches = [
-        PoolCommand::Enable,
-        PoolCommand::EnableShrinking,
-        PoolCommand::EnableSafeguards,
-    ];
-    for switch in &switches[..2 + usize::from(has_safeguards)] {
-        world
-            .group
-            .apply(&Command::Pool(switch(world.group.config().up())));
-    }
-
+async fn owned(level: Level) -> World {
+    let world = World::at_level(level, 1, 3, 2, BLOCKS).await;
     let run = BlockWrite {
         len: 99,
         data: None,
@@ -64,7 +52,7 @@ async fn plant(
 
 #[tokio::test(start_paused = true)]
 async fn disks_refuse_foreign_and_free_blocks() {
-    let world = owned(true).await;
+    let world = owned(Level::OWN).await;
     for node in 1..=3 {
         assert_eq!(refused(&world, node, 10, 100, 1).await, []);
         assert_eq!(refused(&world, node, 9, 103, 1).await, [9, 110, 111]);
@@ -80,7 +68,7 @@ async fn disks_refuse_foreign_and_free_blocks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deletion_reports_no_wrong_pointer() {
-    let world = owned(true).await;
+    let world = owned(Level::OWN).await;
     let mut events = world.nodes[&3].1.events();
     assert_eq!(refused(&world, 3, 10, 1, 2).await, [10]);
     assert!(events.try_recv().is_ok());
@@ -92,7 +80,7 @@ async fn a_deletion_reports_no_wrong_pointer() {
 
 #[tokio::test(start_paused = true)]
 async fn one_bad_tag_decides_nothing() {
-    let world = owned(true).await;
+    let world = owned(Level::OWN).await;
     let other = crate::format::TagEntry {
         version: Version(1),
         tag: Tag {
@@ -125,7 +113,7 @@ async fn one_bad_tag_decides_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn syncing_copies_refuse_no_write() {
-    let mut world = owned(true).await;
+    let mut world = owned(Level::OWN).await;
     world.crash(2, 1);
     world.group.down(NodeId(2));
     within(
@@ -141,5 +129,8 @@ async fn syncing_copies_refuse_no_write() {
 
 #[tokio::test(start_paused = true)]
 async fn older_daemons_get_no_question() {
-    assert_eq!(refused(&owned(false).await, 3, 10, 2, 2).await, []);
+    assert_eq!(
+        refused(&owned(Level::SHRINKING).await, 3, 10, 2, 2).await,
+        []
+    );
 }

@@ -3,7 +3,7 @@
 use super::governor::median;
 use super::*;
 use crate::{REGION_BLOCKS, ResyncProgress};
-use cluster::config::{Level, PlanStep, PoolCommand};
+use cluster::config::{PlanStep, PoolCommand};
 use cluster::{Command, FsId};
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +20,6 @@ impl Site {
     /// Each mirror has the number of its disk, and its MiB in use.
     async fn new(disks: u32, mirrors: &[(u32, u32)]) -> Site {
         let mut config = test_config(disks, 1, SIZE);
-        config.level = Level::OWN;
         config.nodes.retain(|node, _| node.0 <= 2);
         for (id, disk) in &mut config.disks {
             disk.node = NodeId(2 - id.0 % 2);

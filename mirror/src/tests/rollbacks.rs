@@ -1,18 +1,15 @@
 //! Disks return from images that were taken within the current epoch.
 
 use super::*;
-use cluster::config::{Level, PoolCommand, RollbackCommand};
+use cluster::config::{PoolCommand, RollbackCommand};
 use cluster::{Command, FsId};
 
 /// Longer than the interval between two checkpoints.
 const A_WHILE: Duration = Duration::from_secs(25);
 
-/// Three nodes at the newest level. Block 5 of the mirror on the first two has the value 50.
+/// Three nodes. Block 5 of the mirror on the first two has the value 50.
 async fn cluster() -> World {
     let world = World::new(1, 3, 2).await;
-    while world.group.config().level < Level::MACHINES {
-        world.group.apply(&world.group.config().raise());
-    }
     tokio::time::sleep(A_WHILE).await;
     put(&world, 50).await;
     world

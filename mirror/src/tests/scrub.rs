@@ -1,10 +1,10 @@
 //! The scrub: what it reads, what it finds, and where it continues.
 
-use super::summary::{A_WHILE, upgrade};
+use super::summary::A_WHILE;
 use super::*;
 use crate::{REGION_BLOCKS, ScrubOrder, ScrubReport};
 
-/// Three upgraded nodes. The first two have these blocks.
+/// Three nodes. The first two have these blocks.
 async fn filled(blocks: u32) -> World {
     let world = World::with_size(1, 3, 2, REGION_BLOCKS).await;
     for first in (0..blocks).step_by(256) {
@@ -15,7 +15,7 @@ async fn filled(blocks: u32) -> World {
         };
         world.at(1).submit(M, fresh).await.unwrap();
     }
-    upgrade(&world).await;
+    tokio::time::sleep(A_WHILE).await;
     world
 }
 

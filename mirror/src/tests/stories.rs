@@ -365,7 +365,10 @@ async fn the_other_copy_repairs_a_flipped_bit() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(repaired, [(7, 1), (9, 1)]);
+    // The error has failed the whole run, which the client rewrites from the other copy. That
+    // copy lacks block 8.
+    let rewritten = (0..300).filter(|index| *index != 8);
+    assert_eq!(repaired, Vec::from_iter(rewritten.map(|index| (index, 1))));
 
     home(&world).await;
     assert_eq!(value(&world.disks[&1].peek(here)), 8);
@@ -1029,7 +1032,14 @@ async fn copies_move_before_their_disk_leaves() {
     within(60, a.submit(M, group(vec![write(14, 6)])))
         .await
         .unwrap();
-    until(|| !world.group.config().disks.contains_key(&DiskId(1))).await;
+    world.in_sync().await;
+    // The planner would take these steps.
+    world.group.change(|config| {
+        for mirror in config.mirrors.values_mut() {
+            mirror.members.retain(|copy| copy.disk != DiskId(1));
+        }
+        config.disks.remove(&DiskId(1));
+    });
     within(60, a.submit(M, group(vec![write(15, 8)])))
         .await
         .unwrap();

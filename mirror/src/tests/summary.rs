@@ -15,8 +15,8 @@ use std::cell::Cell;
 pub(super) const A_WHILE: Duration = Duration::from_secs(25);
 const REGION_TAG_BYTES: u64 = 1 << 20;
 
-pub(super) async fn upgrade(world: &World) {
-    while world.group.config().level < Level::MACHINES {
+async fn upgrade(world: &World) {
+    while world.group.config().level < Level::OWN {
         world.group.apply(&world.group.config().raise());
     }
     tokio::time::sleep(A_WHILE).await;
@@ -31,7 +31,7 @@ async fn put_inode(world: &World, index: u32, byte: u64) -> Version {
 
 /// Three nodes below the summary's level, with an inode in each region of the first mirror.
 async fn filled(regions: u32) -> World {
-    let world = World::with_size(1, 3, 2, regions * REGION_BLOCKS).await;
+    let world = World::at_level(Level::TENANCIES, 1, 3, 2, regions * REGION_BLOCKS).await;
     for region in 0..regions {
         put_inode(&world, region * REGION_BLOCKS, 1).await;
     }

@@ -142,14 +142,14 @@ mod tests {
     fn old_and_unknown_versions_get_warnings() {
         let levels = [(1, Level::REVERTS), (2, Level::MACHINES)];
         let answered = levels.map(|(id, level)| (NodeId(id), facts(level, "data")));
-        let lines = of_nodes(&three(), &answered.into());
+        let mut upgrading = three();
+        upgrading.level = Level::MACHINES;
+        let lines = of_nodes(&upgrading, &answered.into());
         assert_eq!(lines.len(), 2);
         assert!(lines[0].starts_with("warning: n2 runs an old version"));
         assert!(lines[1].starts_with("warning: n3 does not answer"));
 
-        let mut upgraded = three();
-        upgraded.level = Level::REVERTS;
-        let text = of_nodes(&upgraded, &Answered::new()).concat();
+        let text = of_nodes(&three(), &Answered::new()).concat();
         assert!(text.contains("n3 does not answer") && !text.contains("warning"));
     }
 }

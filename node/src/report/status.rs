@@ -981,7 +981,7 @@ mod tests {
         };
 
         assert!(
-            action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"),
+            action(&config).contains("'pulsar disk remove d1 --accept-loss' continues with older"),
             "{}",
             action(&config)
         );

@@ -1,3 +1,6 @@
+//! The pool at its first levels, whose logs each start of an old cluster replays. The planner's
+//! tests cover the newest level.
+
 use super::*;
 use crate::VecSet;
 use crate::config::{Command, MemberState};

@@ -1,4 +1,7 @@
 //! Disks and nodes that leave, are lost, or are replaced.
+//!
+//! At the first levels these commands placed the copies themselves, and a replay must do the same.
+//! The planner's tests cover today's placement.
 
 use super::*;
 
@@ -53,7 +56,7 @@ fn is_whole_without(config: &Config, node: u32) -> bool {
 
 #[test]
 fn lost_node_is_replaced_by_others() {
-    let mut config = cluster(3, 20);
+    let mut config = first_level_cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     let remove = Command::NodeRemove {
         node: NodeId(3),
@@ -90,7 +93,7 @@ fn lost_node_is_replaced_by_others() {
 
 #[test]
 fn a_new_node_replaces_a_lost_one() {
-    let mut config = cluster(2, 8);
+    let mut config = first_level_cluster(2, 8);
     create(&mut config, "fs", 2, None);
     let mirrors = config.mirrors.len();
     down(&mut config, &[(2, 1)]);
@@ -125,7 +128,7 @@ fn a_new_node_replaces_a_lost_one() {
 #[test]
 fn two_new_nodes_replace_two_lost_ones() {
     for regions in [14, 15, 30, 31, 62] {
-        let mut config = cluster(5, regions);
+        let mut config = first_level_cluster(5, regions);
         create(&mut config, "fs", 3, None);
         down(&mut config, &[(1, 1), (4, 1)]);
         for node in [1, 4] {
@@ -184,7 +187,7 @@ fn removing_only_copies_needs_consent() {
 
 #[test]
 fn deleting_a_file_system_unblocks_removal() {
-    let mut config = cluster(3, 20);
+    let mut config = first_level_cluster(3, 20);
     create(&mut config, "data", 2, Some(6 * u64::from(REGION)));
     let scratch = create(&mut config, "scratch", 1, Some(6 * u64::from(REGION)));
     down(&mut config, &[(3, 1)]);
@@ -203,7 +206,7 @@ fn deleting_a_file_system_unblocks_removal() {
 
 #[test]
 fn node_moves_its_copies_before_it_leaves() {
-    let mut config = cluster(3, 20);
+    let mut config = first_level_cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(
         &mut config,
@@ -242,7 +245,7 @@ fn node_moves_its_copies_before_it_leaves() {
 
 #[test]
 fn move_without_space_is_refused() {
-    let mut config = cluster(2, 8);
+    let mut config = first_level_cluster(2, 8);
     create(&mut config, "fs", 2, None);
     let leave = |leave| Command::DiskLeave {
         disk: DiskId(2),
@@ -306,7 +309,7 @@ fn zeroed_space_is_reused() {
 
 #[test]
 fn failed_disk_without_copies_can_leave() {
-    let mut config = cluster(3, 20);
+    let mut config = first_level_cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(&mut config, Command::DiskFault { disk: DiskId(2) });
     ok(
@@ -369,7 +372,7 @@ fn healthy_disks_of_lost_nodes_are_adopted() {
 
 #[test]
 fn stored_versions_are_read() {
-    let mut config = cluster(3, 8);
+    let mut config = first_level_cluster(3, 8);
     ok(
         &mut config,
         Command::TokenAdd {

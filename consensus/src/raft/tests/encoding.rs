@@ -12,9 +12,8 @@ const FS: FsId = FsId(1);
 /// A cluster with a pooled file system.
 fn at_level(level: Level) -> Config {
     let mut config = cluster::testing::decoders::config();
-    while config.level < level {
-        assert_eq!(config.apply(&config.raise()), Applied::Ok);
-    }
+    config.level = Level::FIRST;
+    cluster::testing::raise_to(&mut config, level);
 
     let create = PoolCommand::Create {
         name: "a".into(),
@@ -58,7 +57,7 @@ fn states_open_with_and_without_drains() {
 #[test]
 fn each_level_keeps_its_encoding() {
     let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 15] = [
+    let golden: [&[u8]; 16] = [
         &[],
         &pool,
         &[1, 2, 1, 3],
@@ -108,6 +107,12 @@ fn each_level_keeps_its_encoding() {
         ],
         &[
             14, 11, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4,
+            9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0,
+            0, 0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0, 10, 5, 0, 0, 0, 0, 0, 19, 4,
+            1, 1, 6, 0, 26, 2, 1, 4,
+        ],
+        &[
+            15, 11, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4,
             9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0,
             0, 0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0, 10, 5, 0, 0, 0, 0, 0, 19, 4,
             1, 1, 6, 0, 26, 2, 1, 4,

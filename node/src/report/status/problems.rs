@@ -667,6 +667,7 @@ mod tests {
     use crate::testing::three;
     use cluster::Command;
     use cluster::Epoch;
+    use cluster::config::Level;
 
     #[test]
     fn a_last_copys_successor_keeps_the_ssd() {
@@ -679,8 +680,11 @@ mod tests {
         facts.disks.entry(1).or_default().front = Some("/dev/nvme0n1".into());
 
         let advice = way_to_replace(&config, &facts, DiskId(1), Wording::Released);
-        assert!(advice.contains("once all nodes are upgraded"), "{advice}");
         assert!(advice.ends_with("PATH --fast /dev/nvme0n1'"), "{advice}");
+
+        config.level = Level::MACHINES;
+        let advice = way_to_replace(&config, &facts, DiskId(1), Wording::Released);
+        assert!(advice.contains("once all nodes are upgraded"), "{advice}");
     }
 
     #[test]
@@ -714,8 +718,14 @@ mod tests {
 
     #[test]
     fn a_lost_node_has_a_way_out() {
-        for (since, way_out) in [(1, "node remove n2 --accept-loss"), (0, "pulsar salvage")] {
+        // Until an upgrade ends, a copy that needs a full resync cannot take over.
+        for (level, since, way_out) in [
+            (Level::OWN, 1, "node remove n2 --accept-loss"),
+            (Level::OWN, 0, "node remove n2 --accept-loss"),
+            (Level::REVERTS, 0, "pulsar salvage"),
+        ] {
             let mut config = three();
+            config.level = level;
             config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
             config.apply(&Command::DiskBehind {
                 disk: DiskId(1),
