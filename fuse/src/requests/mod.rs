@@ -39,6 +39,7 @@ pub(crate) mod locks;
 mod metadata;
 pub(crate) mod names;
 pub(crate) mod past;
+mod privileges;
 mod reverts;
 pub(crate) mod stops;
 mod threads;

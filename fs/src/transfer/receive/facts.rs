@@ -199,15 +199,16 @@ pub(super) fn compare(
             .get(OWNER_ATTRIBUTE)
             .is_none_or(|kept| *kept == owner_text(facts));
     let mode = narrowed(facts, &stat, xattrs.contains_key(ACCESS_LIST));
+    // A replica shows its devices without rights until its promotion.
+    let is_device = is_kind(&stat, FileKind::CharDevice) || is_kind(&stat, FileKind::BlockDevice);
+    let shown_mode = stat.st_mode & 0o7777;
+    let shows_mode = !(is_kind(&stat, FileKind::Symlink) || is_device && shown_mode == 0);
     let differences = [
         (
             lacks.owners > 0 && !is_refused,
             "it has another owner or group",
         ),
-        (
-            stat.st_mode & 0o7777 != mode && !is_kind(&stat, FileKind::Symlink),
-            "it has another mode",
-        ),
+        (shows_mode && shown_mode != mode, "it has another mode"),
         (!has_time(&stat, facts.mtime), "it has another time"),
         (lacks.attributes > 0, OTHER_EXTRAS),
     ];

@@ -148,7 +148,7 @@ impl Context {
         let is_ours = self.invalidator.recognise(thread);
         if is_ours {
             self.invalidator
-                .note_reply(thread, self.identity.attributes(&attributes));
+                .note_reply(thread, self.live_attributes(&attributes));
         } else if self.echoes.may_undo(thread, ino.0) {
             Box::pin(self.echoes.await_forced_reply(ino.0)).await;
         }
@@ -211,7 +211,7 @@ impl Context {
         if !self.invalidator.recognise(thread) {
             Box::pin(self.pass_name_barrier(thread, ino)).await;
         }
-        Ok((Duration::ZERO, self.identity.attributes(&last)))
+        Ok((Duration::ZERO, self.live_attributes(&last)))
     }
 
     /// Waits until the kernel has this size and version of a file, and no older pages. Returns

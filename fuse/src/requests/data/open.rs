@@ -11,6 +11,7 @@ use crate::requests::handler::Fuse;
 use crate::requests::metadata::MetadataChange;
 use crate::requests::names::publish;
 use crate::requests::past::FOR_EXEC;
+use crate::requests::privileges::refuse_privileged_program;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use crate::requests::upcalls::MountUpcalls;
@@ -60,6 +61,13 @@ impl Fuse {
             let file = cx.ino(ino);
             if let Err(error) = cx.refuse_mappable(&caller, file, flags).await {
                 return reply.error(errno(&error));
+            }
+
+            if flags.0 & FOR_EXEC != 0
+                && cx.is_replica()
+                && let Err(error) = refuse_privileged_program(&cx.fs, file).await
+            {
+                return reply.error(errno(&cx.vanished.note(thread, error)));
             }
 
             let actor = cx.loss_guard.actor(Thread(thread)).await;

@@ -91,7 +91,7 @@ impl Context {
         } = occasion;
 
         let node = self.identity.node(attributes.ino);
-        let mut shown = self.identity.attributes(attributes);
+        let mut shown = self.live_attributes(attributes);
         let is_directory = attributes.kind == FileKind::Directory;
         let generation = attributes.generation;
         let data = Self::data(attributes);

@@ -17,13 +17,14 @@ pub(crate) use ahead::Ahead;
 use super::context::Context;
 use super::handler::Fuse;
 use super::names::entry_reply::EntryReply;
+use super::privileges::refuse_privileged_program;
 use super::threads::drive::{OnKill, operation};
 use crate::kernel::cached::Moment;
 use crate::kernel::snapshot_nodes::SNAPSHOT_DIR;
 use crate::mount::TRANSFER_MAX;
 use crate::requests::counting::Effort;
 use fs::ops::Detail;
-use fs::{DirEntry, FileSystem, FsError, Ino, Result, meters};
+use fs::{DirEntry, FileSystem, Ino, Result, meters};
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData,
     ReplyDirectoryPlus, ReplyEntry, ReplyOpen, Request,
@@ -83,9 +84,8 @@ impl Fuse {
         operation!(self, request, OPEN, |cx, start, thread| {
             let opened = async {
                 let site = cx.site(node, None)?;
-                // An upgrade must be able to take a vulnerable program away.
-                if flags.0 & FOR_EXEC != 0 && site.grants_privileges().await? {
-                    return Err(FsError::AccessDenied);
+                if flags.0 & FOR_EXEC != 0 {
+                    refuse_privileged_program(&site.view, site.ino).await?;
                 }
 
                 // The kernel may have pages from before the revert, even from an earlier daemon.

@@ -13,10 +13,8 @@ use crate::requests::translate::errno;
 use cluster::Epoch;
 use cluster::config::{Revert, Snapshot, SnapshotPoint, Snapshots};
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
-use fuser::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo};
-use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
+use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A handle has its snapshot's number in this many bits, and the epoch of its open above them.
@@ -48,17 +46,6 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn handle(&self, now: Epoch) -> FileHandle {
         FileHandle(now.0 << NUMBER_BITS | u64::from(self.number.0))
-    }
-
-    /// Whether the file would run with more rights than its caller has.
-    pub(super) async fn grants_privileges(&self) -> Result<bool> {
-        let mode = self.view.attributes(self.ino).await?.mode;
-        match self.view.get_xattr(self.ino, b"security.capability").await {
-            Err(FsError::NoData) => {
-                Ok(mode & S_ISUID != 0 || mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP)
-            }
-            found => found.map(|_| true),
-        }
     }
 }
 
@@ -187,13 +174,11 @@ impl Context {
             ino: self.past_number(site, found.ino),
             ..self.identity.attributes(found)
         };
-        // An administrator must be able to take a device away. The kernel opens it without a
-        // request, so only its mode can refuse.
-        let is_device = matches!(shown.kind, FileType::CharDevice | FileType::BlockDevice);
-        if is_device && self.pinned.is_none() && self.opens_devices.load(Ordering::Relaxed) {
-            FileAttr { perm: 0, ..shown }
-        } else {
+        // A mount of one snapshot has the options that its administrator has chosen for it.
+        if self.pinned.is_some() {
             shown
+        } else {
+            self.close_device(shown)
         }
     }
 

@@ -93,6 +93,17 @@ pulsar volume create copy:db; pulsar snapshot create copy@a; pulsar replicate de
 refused 'is a replica' pulsar volume restore copy:db a; test -z "$(grep promotes said)"
 "#;
 
+const PRIVILEGES: &str = r#"
+as_nobody() { setpriv --reuid 65534 --regid 65534 --clear-groups sh -c "$1"; }
+chmod 755 .; install -m 4755 /usr/bin/id n1/id; install /usr/bin/id n1/plain; mknod -m 666 n1/zero c 1 5
+pulsar replicate add dev "$there" $ssh; pulsar replicate run dev
+refused denied as_nobody 'copy/id -u'; refused denied as_nobody 'head -c1 copy/zero'
+test "$(as_nobody 'copy/plain -u')" = 65534; pulsar replicate verify dev
+
+pulsar replicate promote copy; test "$(as_nobody 'copy/id -u')" = 0
+timeout 30 sh -c 'until [ "$(stat -c %a copy/zero)" = 666 ]; do sleep 0.1; done'; as_nobody 'head -c1 copy/zero' >/dev/null
+"#;
+
 const BY_HAND: &str = r#"
 echo 1 >n1/file; pulsar snapshot create dev@a; seq 100000 >n1/file; pulsar snapshot create dev@b
 pulsar send dev@b --from a >stream; for to in plain copy; do pulsar send dev@a | pulsar receive $to; done
@@ -140,6 +151,12 @@ fn script(script: &str) {
 #[ignore = "needs root and /dev/fuse"]
 fn a_reversal_spares_the_site_in_production() {
     script(SKIPPED_STEP);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn only_a_promoted_replica_grants_privileges() {
+    script(PRIVILEGES);
 }
 
 #[test]
