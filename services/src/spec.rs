@@ -11,7 +11,7 @@ pub use node::report::status::ServiceKind as Kind;
 
 use crate::{Name, Unknown};
 use core::net::{IpAddr, SocketAddr};
-use kv::PasswordHash;
+pub use kv::PasswordHash;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;

@@ -24,7 +24,7 @@ for mib in 1 1024; do
     dev on 1 ha remove "job$mib" >/dev/null
 done
 
-dev on 1 kv add cache --listen 6379 >/dev/null
+dev on 1 kv add cache --listen 6379 --no-password >/dev/null
 dev on 1 troupe add echo -- cat >/dev/null
 ask_kv() { dev exec "$1" -- redis-cli incr n; }
 ask_troupe() { dev on "$1" troupe call echo line; }

@@ -6,7 +6,7 @@ pulsar=$(realpath "$1") dir=$(mktemp -d /var/tmp/pulsar-stores.XXXX) servers=()
 dev() { "$pulsar" dev --dir "$dir/cluster" "$@"; }
 trap 'kill "${servers[@]}" || true; wait; dev down >/dev/null; rm -rf "$dir"' EXIT
 dev up --netns --disk-size 2G >/dev/null
-dev on 1 kv add cache --listen 6379 --on n1 >/dev/null
+dev on 1 kv add cache --listen 6379 --no-password --on n1 >/dev/null
 inside=(ip netns exec "$(dev exec 2 -- ip netns identify)")
 serve() { "${inside[@]}" "$@" >>"$dir/log" 2>&1 & servers+=($!); }
 

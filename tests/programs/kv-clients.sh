@@ -7,7 +7,7 @@ set -euo pipefail
 clients=${KV_CLIENTS:-$(realpath "$(dirname "$0")/../../target/tools/kv-clients")}
 cluster=$(dirname "$1")
 client() { "$PULSAR" dev --dir "$cluster" exec 2 -- env PYTHONPATH="$clients/python" NODE_PATH="$clients/node_modules" STORE=redis://localhost:7379 "$@"; }
-"$PULSAR" dev --dir "$cluster" on 1 kv add clients --listen 7379 --on n1
+"$PULSAR" dev --dir "$cluster" on 1 kv add clients --listen 7379 --no-password --on n1
 
 client python3 -B - <<'END'
 import os, django, flask, flask_session, limits, limits.storage, limits.strategies, redis

@@ -64,7 +64,7 @@ mkdir '<img>'
 on 1 disk add "$scratch/<img>/disk:100M" --sparse
 on 1 ha add job --on n1,n3 -- sleep infinity
 free_port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
-on 1 kv add cache --listen "$free_port" --on n1,n3
+on 1 kv add cache --listen "$free_port" --no-password --on n1,n3
 mkdir "$1/limited"
 on 1 quota set "$1/limited" --size 10M --files 100
 on 1 replicate add dev "$scratch/copy"

@@ -8,7 +8,7 @@ suite=${REDIS_TESTS:-$(realpath "$(dirname "$0")/../../target/tools/redis-tests"
 cluster=$(dirname "$1") scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 client() { "$PULSAR" dev --dir "$cluster" exec 2 -- "$@"; }
-"$PULSAR" dev --dir "$cluster" on 1 kv add redis --listen 6379 --on n1
+"$PULSAR" dev --dir "$cluster" on 1 kv add redis --listen 6379 --no-password --on n1
 
 # The other tests of these files need commands that the store lacks, and fail by an error that says so.
 cp -r "$suite/tests" "$scratch"

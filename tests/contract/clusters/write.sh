@@ -71,7 +71,7 @@ add_services() {
     pulsar ha add resting -- sleep infinity
     pulsar ha stop resting
 
-    pulsar kv add store --listen 6379
+    pulsar kv add store --listen 6379 --no-password
     tell_store <<END
 set text plain
 set gone soon

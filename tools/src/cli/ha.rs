@@ -2,8 +2,8 @@
 
 use super::DaemonChoice;
 use super::cluster::{CHANGE, say_done, unexpected};
-use super::kv::read_password;
 use super::leave::{confirm, confirm_deletion};
+use super::passwords::{is_open, open_listener, read_password};
 use crate::show::terminal::Stream;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
@@ -237,6 +237,9 @@ pub(super) struct ApplyArgs {
     /// Do not ask before that. Without a terminal, only the loss of data needs this option
     #[arg(short, long, requires = "prune")]
     yes: bool,
+    /// Let a new store or troupe admit each user of each node without a password
+    #[arg(long, conflicts_with = "print")]
+    no_password: bool,
     /// Print the present services as such a file
     #[arg(long, conflicts_with_all = ["file", "dry_run", "prune"])]
     print: bool,
@@ -611,6 +614,23 @@ fn show(items: &[ServiceStatus], _: bool) {
     );
 }
 
+/// Stores and troupes that exist already stay as they are.
+fn refuse_new_open_listeners(place: &DaemonChoice, entries: &[language::Entry]) -> Outcome<()> {
+    let open = Vec::from_iter(entries.iter().filter(|entry| is_open(&entry.spec)));
+    if open.is_empty() {
+        return Ok(());
+    }
+
+    let existing = all_items(place)?;
+    for entry in open {
+        if !existing.iter().any(|item| item.name == entry.name.as_str()) {
+            let remedy = "give its section a password_file";
+            return Err(open_listener(&entry.name, &entry.spec, remedy));
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn apply(place: &DaemonChoice, args: &ApplyArgs) -> Outcome<u8> {
     let Some(path) = &args.file else {
         return carry_out(place, Order::Print);
@@ -639,6 +659,10 @@ pub(super) fn apply(place: &DaemonChoice, args: &ApplyArgs) -> Outcome<u8> {
     let entries = language::read_with(&bytes, &beside).map_err(|(line, why)| {
         Failure::new(format!("{file}, line {line}: {why}; nothing was changed"))
     })?;
+    if !args.no_password {
+        refuse_new_open_listeners(place, &entries)?;
+    }
+
     let mut omitted = if args.prune && !args.dry_run {
         all_items(place)?
     } else {

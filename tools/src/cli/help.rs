@@ -392,7 +392,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("ha logs db --follow", "print its output as it comes"),
     ("ha move db n2", "stop it, and start it on n2"),
     (
-        "kv add cache --listen 6379",
+        "kv add cache --listen 6379 --password-file secret",
         "a store that redis-cli reaches on every node",
     ),
     (
@@ -400,7 +400,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "print commands that restore it through 'redis-cli --pipe'",
     ),
     (
-        "troupe add sum --listen 7000 -- python3 /mnt/app/sum.py",
+        "troupe add sum --listen 7000 --password-file secret -- python3 /mnt/app/sum.py",
         "three members, and calls over HTTP",
     ),
     (

@@ -3,6 +3,7 @@
 use super::DaemonChoice;
 use super::ha::{self, ask_with};
 use super::leave::confirm_deletion;
+use super::passwords::PasswordArgs;
 use crate::show::table;
 use clap::{Args, Subcommand};
 use core::net::SocketAddr;
@@ -13,14 +14,10 @@ use node::report::status::{PartitionStatus, ServiceState, ServiceStatus};
 use services::Name;
 use services::admin::Order;
 use services::spec::{self, Kind, Spec, StoreSpec};
-use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::io::Write;
 
 /// A call that waits says so once a second. A fail-over takes fewer seconds than this.
 const SILENT_WAITS: u64 = 10;
-
-/// More than any password.
-const FILE_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum KvCommand {
@@ -64,21 +61,12 @@ pub(super) struct AddArgs {
     /// The memory at which the store refuses to grow
     #[arg(long, value_name = "SIZE", default_value = "256M")]
     max_memory: Size,
-    /// A file with the clients' password. The cluster keeps only its hash
-    #[arg(long, value_name = "FILE")]
-    password_file: Option<PathBuf>,
+    #[command(flatten)]
+    password: PasswordArgs,
     /// The nodes that may own partitions, the preferred ones first: names or labels, such as n1,n2
     /// or rack=a [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     on: Vec<String>,
-}
-
-pub(super) fn read_password(path: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map(|_| bytes)
-        .map_err(|error| format!("cannot read the password in {path:?}: {error}"))
 }
 
 impl AddArgs {
@@ -88,14 +76,11 @@ impl AddArgs {
             listen,
             partitions,
             max_memory: Size(max_memory),
-            password_file,
+            password: password_args,
             on,
         } = self;
         let refuse = |why: String| Failure::new(format!("store {name}: {why}"));
-        let password = password_file
-            .map(|path| spec::password(&name, &read_password(&path)?))
-            .transpose()
-            .map_err(refuse)?;
+        let password = password_args.hash(&name).map_err(refuse)?;
         let store = StoreSpec {
             partitions,
             max_memory,
@@ -110,6 +95,7 @@ impl AddArgs {
             ..Spec::default()
         };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
+        password_args.require_choice(&name, &spec)?;
         Ok(Order::Add(name, spec.into()))
     }
 }

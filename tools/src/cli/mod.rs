@@ -28,6 +28,7 @@ mod login;
 mod losses;
 mod mkfs;
 mod mount;
+mod passwords;
 mod preview;
 mod probes;
 mod quota;

@@ -2,7 +2,8 @@
 
 use super::DaemonChoice;
 use super::ha::{self, resolve};
-use super::kv::{delete, print_output, read_password};
+use super::kv::{delete, print_output};
+use super::passwords::PasswordArgs;
 use crate::show::table;
 use clap::{Args, Subcommand};
 use core::net::SocketAddr;
@@ -88,9 +89,8 @@ pub(super) struct AddArgs {
     /// password
     #[arg(long, value_name = "[HOST:]PORT", value_parser = spec::listen)]
     listen: Option<SocketAddr>,
-    /// A file with the callers' bearer token. The cluster keeps only its hash
-    #[arg(long, value_name = "FILE", requires = "listen")]
-    password_file: Option<PathBuf>,
+    #[command(flatten)]
+    password: PasswordArgs,
     /// Run the members on nodes whose labels with this key differ
     #[arg(long, value_name = "KEY")]
     spread: Option<String>,
@@ -127,7 +127,7 @@ impl AddArgs {
             name,
             replicas,
             listen,
-            password_file,
+            password: password_args,
             spread,
             timeout,
             replace_after,
@@ -140,10 +140,7 @@ impl AddArgs {
         } = self;
 
         let refuse = |why: String| Failure::new(format!("troupe {name}: {why}"));
-        let password = password_file
-            .map(|path| spec::password(&name, &read_password(&path)?))
-            .transpose()
-            .map_err(refuse)?;
+        let password = password_args.hash(&name).map_err(refuse)?;
         let dir = dir.as_deref().map(resolve).transpose()?;
         let on = on.iter().map(|selector| selector.trim().into()).collect();
         let max_log = max_log.map(|Size(bytes)| bytes);
@@ -169,6 +166,7 @@ impl AddArgs {
             ..Spec::default()
         };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
+        password_args.require_choice(&name, &spec)?;
         Ok(Order::Add(name, spec.into()))
     }
 }

@@ -261,7 +261,17 @@ impl<'a> Jobs<'a> {
                 script,
             ],
         )?;
-        jobs.on(1, &["kv", "add", "store", "--listen", STORE_PORT])?;
+        jobs.on(
+            1,
+            &[
+                "kv",
+                "add",
+                "store",
+                "--listen",
+                STORE_PORT,
+                "--no-password",
+            ],
+        )?;
         Ok(jobs)
     }
 

@@ -26,8 +26,8 @@ const SERVICES: &str = r#"
 on 1 ha add kept --on n1 -- sleep 1000
 on 1 ha add paused --on n1 -- sleep 1000; on 1 ha maintenance paused
 on 1 ha add address --ip 10.77.0.80 --on n1,n2; inside 2 ip address add 10.77.0.80/32 dev lo
-on 1 kv add huge --listen 6379 --max-memory 100T --on n1
-on 1 node label n2 zone=b; on 1 kv add homeless --listen 6380 --on zone=b; on 1 node label n2 zone=
+on 1 kv add huge --listen 6379 --no-password --max-memory 100T --on n1
+on 1 node label n2 zone=b; on 1 kv add homeless --listen 6380 --no-password --on zone=b; on 1 node label n2 zone=
 
 mkdir -m 755 state/n2/hooks.d
 printf '#!/bin/sh\ntest "$PULSAR_KIND $PULSAR_SERVICE" != "service_started moved" || read -r _ < %s/gate\n' "$PWD" > state/n2/hooks.d/late

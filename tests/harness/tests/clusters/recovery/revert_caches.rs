@@ -223,7 +223,11 @@ fn services_restart_with_their_file_systems() {
     let script = format!("cat file >{}; exec sleep 999", seen.display());
     add(&cluster, &reader, "sh", &script);
     add(&cluster, "plain --on n2", "sh", "exec sleep 999");
-    on(&cluster, 1, "kv add s --listen 6379 --partitions 1 --on n2");
+    on(
+        &cluster,
+        1,
+        "kv add s --listen 6379 --no-password --partitions 1 --on n2",
+    );
     troupes::add(&cluster, "a");
     if has_criu() {
         add(&cluster, "kept --keep 1h --on n2", "sh", "exec sleep 999");

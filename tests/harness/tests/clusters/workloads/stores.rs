@@ -93,7 +93,7 @@ fn histories_are_linearizable_through_deaths() {
     on(
         &cluster,
         1,
-        "kv add s --listen 6379 --partitions 2 --on n2,n3",
+        "kv add s --listen 6379 --no-password --partitions 2 --on n2,n3",
     );
 
     let history = History::default();
@@ -194,7 +194,7 @@ fn sessions_outlive_a_restart() {
 #[ignore = "needs root and /dev/fuse"]
 fn scripts_run_as_nobody_within_limits() {
     let cluster = with_network();
-    on(&cluster, 1, "kv add s --listen 6379 --on n1");
+    on(&cluster, 1, "kv add s --listen 6379 --no-password --on n1");
     let mut caller = Caller::new(&cluster, 2);
     assert_eq!(
         caller.ask("eval return\tredis.call('incr',KEYS[1]) 1 a"),
@@ -244,7 +244,7 @@ fn scripts_run_as_nobody_within_limits() {
 #[ignore = "long: moves much data; alone, because each unoptimised KEYS computes for a second"]
 fn slow_reads_and_large_replies_harm_nobody() {
     let cluster = with_network();
-    on(&cluster, 1, "kv add s --listen 6379 --on n1");
+    on(&cluster, 1, "kv add s --listen 6379 --no-password --on n1");
     let mut caller = Caller::new(&cluster, 2);
     let mut pipe = connect(&cluster, 3).unwrap();
     let name = "a".repeat(1000);
@@ -293,7 +293,7 @@ fn slow_reads_and_large_replies_harm_nobody() {
 #[ignore = "long: moves much data"]
 fn answers_wait_for_a_slow_link() {
     let cluster = with_network();
-    on(&cluster, 1, "kv add s --listen 6379 --on n1");
+    on(&cluster, 1, "kv add s --listen 6379 --no-password --on n1");
     inside(
         &cluster,
         1,
@@ -351,12 +351,19 @@ fn answers_wait_for_a_slow_link() {
 fn a_store_lives_from_add_to_remove() {
     let cluster = with_network();
     assert!(refusal(&cluster, "kv add s --listen 0.0.0.0:6379").contains("needs a password"));
+    assert!(refusal(&cluster, "kv add s --listen 6379").contains("--no-password"));
+    assert!(refusal(&cluster, "troupe add s --listen 7000 -- cat").contains("--no-password"));
+    let open = cluster.dir().join("state/open.toml");
+    fs::write(&open, "[kv.s]\nlisten = 6379").unwrap();
+    assert!(refusal(&cluster, &format!("apply {}", open.display())).contains("password_file"));
     on(
         &cluster,
         1,
-        "kv add s --listen 6379 --partitions 3 --max-memory 3M",
+        "kv add s --listen 6379 --no-password --partitions 3 --max-memory 3M",
     );
-    assert!(refusal(&cluster, "kv add t --listen 6379").contains("belongs to store s"));
+    assert!(
+        refusal(&cluster, "kv add t --listen 6379 --no-password").contains("belongs to store s")
+    );
     assert!(refusal(&cluster, "ha remove s").contains("pulsar kv"));
     assert!(refusal(&cluster, "fs delete pulsar.journals --yes").contains("remove them first"));
     assert!(refusal(&cluster, "allow --none").contains("the listener of store s"));
@@ -398,7 +405,7 @@ fn a_store_lives_from_add_to_remove() {
     on(&cluster, 1, "kv remove s --yes");
     soon("the port is closed", || connect(&cluster, 3).is_none());
 
-    on(&cluster, 1, "kv add s --listen 6379");
+    on(&cluster, 1, "kv add s --listen 6379 --no-password");
     let mut caller = Caller::new(&cluster, 1);
     let mut pipe = connect(&cluster, 2).unwrap();
     assert_eq!(caller.ask("dbsize"), "0");
@@ -424,7 +431,7 @@ fn a_full_pool_refuses_only_growth() {
         disk_size: "300M",
         ..Options::default()
     });
-    on(&cluster, 1, "kv add s --listen 6379");
+    on(&cluster, 1, "kv add s --listen 6379 --no-password");
 
     let mut caller = Caller::new(&cluster, 2);
     let value = "x".repeat(1 << 20);
@@ -489,7 +496,7 @@ fn status_names_a_port_in_use() {
     soon("the other program listens", || {
         connect(&cluster, 2).is_some()
     });
-    assert!(on(&cluster, 1, "kv add s --listen 6379").contains("n2 cannot listen"));
+    assert!(on(&cluster, 1, "kv add s --listen 6379 --no-password").contains("n2 cannot listen"));
     assert!(codes(&cluster, 3).contains(&"not_listening".into()));
 
     on(&cluster, 1, "ha remove other");
@@ -503,7 +510,7 @@ fn status_names_a_port_in_use() {
 fn services_survive_the_loss_of_journals() {
     let cluster = with_network();
     on(&cluster, 1, "ha add web --ip 10.77.0.80");
-    on(&cluster, 1, "kv add s --listen 6379");
+    on(&cluster, 1, "kv add s --listen 6379 --no-password");
     let status: Value = serde_json::from_str(&on(&cluster, 1, "status --json")).unwrap();
     let mirror = status["mirrors"]
         .as_array()
@@ -552,5 +559,8 @@ fn services_survive_the_loss_of_journals() {
     );
     on(&cluster, survivor, "fs delete pulsar.journals --yes");
     on(&cluster, survivor, "kv remove s --yes");
-    assert!(on(&cluster, survivor, "kv add s --listen 6379").contains("has only 1 of 2 copies"));
+    assert!(
+        on(&cluster, survivor, "kv add s --listen 6379 --no-password")
+            .contains("has only 1 of 2 copies")
+    );
 }

@@ -75,7 +75,7 @@ fn until_whole(cluster: &RealCluster) {
 #[ignore = "needs root and /dev/fuse"]
 fn sums_survive_deaths_lies_and_repetitions() {
     let cluster = with_network();
-    add(&cluster, "a --listen 7000");
+    add(&cluster, "a --listen 7000 --no-password");
     let post = |node, options: &str| {
         inside(
             &cluster,
