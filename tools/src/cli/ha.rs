@@ -9,7 +9,7 @@ use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::{ProblemCode, SCHEMA_VERSION, ServiceState, ServiceStatus, Severity};
 use services::admin::Order;
@@ -234,7 +234,8 @@ pub(super) struct ApplyArgs {
     /// loses its data
     #[arg(long)]
     prune: bool,
-    /// Do not ask before that. Without a terminal, only the loss of data needs this option
+    /// Do not ask before that. Without a terminal, only an empty file or the loss of data needs
+    /// this option
     #[arg(short, long, requires = "prune")]
     yes: bool,
     /// Let a new store or troupe admit each user of each node without a password
@@ -670,13 +671,23 @@ pub(super) fn apply(place: &DaemonChoice, args: &ApplyArgs) -> Outcome<u8> {
     };
     omitted.retain(|item| entries.iter().all(|entry| entry.name.as_str() != item.name));
 
+    // A template or a download that has failed leaves an empty file.
+    let has_terminal = std::io::stdin().is_terminal();
+    if entries.is_empty() && !omitted.is_empty() && !args.yes && !has_terminal {
+        let text = format!(
+            "{file} describes no service, so --prune would remove them all; add --yes if you mean \
+             that"
+        );
+        return Err(Failure::new(text).code(EXIT_USAGE));
+    }
+
     let services = Vec::from_iter(
         omitted
             .iter()
             .filter(|item| item.kind == Kind::Service)
             .map(|item| item.name.as_str()),
     );
-    if !services.is_empty() && !args.yes && std::io::stdin().is_terminal() {
+    if !services.is_empty() && !args.yes && has_terminal {
         confirm(&format!(
             "This stops and removes the services that {file} omits: {}.",
             services.join(", ")

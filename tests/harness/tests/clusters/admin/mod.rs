@@ -8,6 +8,7 @@ mod guards;
 mod history;
 mod manual;
 mod problems;
+mod safe_defaults;
 mod support;
 mod terminal;
 mod timings;

@@ -1,0 +1,24 @@
+//! A command that somebody types without the manual reveals no secret, and destroys nothing. The
+//! tests need root and /dev/fuse. `ci` runs them.
+
+use crate::backups::sites::run;
+
+const REFUSED: &str = r#"
+refused() { why=$1; shift; if "$@" >said 2>&1; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
+"#;
+
+fn script(lines: &str) {
+    run(1, &format!("{REFUSED}{lines}"));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_empty_file_prunes_nothing_unasked() {
+    script(
+        r#"
+pulsar ha add web -- sleep 1000; echo '# failed' >empty
+refused --yes pulsar apply --prune empty </dev/null; pulsar ha status web
+pulsar apply --prune --yes empty; refused web pulsar ha status web
+"#,
+    );
+}
