@@ -17,7 +17,7 @@
 //! # async fn example(dir: &Path, listen: SocketAddr) -> Result<(), Box<dyn Error>> {
 //! // `pulsar init`: files only, no daemon runs yet.
 //! let token = state::init(dir, "n1", "10.0.0.1:7440", "home", Timing::default())?.print();
-//! // `pulsar join TOKEN`, on another machine: asks a running member, then files only.
+//! // `pulsar join`, on another machine: asks a running member, then files only.
 //! let node = join::join(dir, &JoinToken::parse(&token)?, "n2", "10.0.0.2:7440").await?;
 //! // `pulsard`, on every machine:
 //! let state = state::open(dir)?;

@@ -267,7 +267,7 @@ impl Settings {
         }
         Err(Failure::new(format!(
             "this node was removed from its cluster, and its old settings are in {}. To add it \
-             again, run 'pulsar token' on a node of the cluster, and 'pulsar join TOKEN' here",
+             again, run 'pulsar token' on a node of the cluster, and 'pulsar join' here",
             aside.display()
         )))
     }
@@ -281,7 +281,7 @@ impl Settings {
         let text = std::fs::read_to_string(path).map_err(|e| {
             let is_absent = e.kind() == std::io::ErrorKind::NotFound;
             let hint = if is_absent {
-                "; create it with 'pulsar init' (first node) or 'pulsar join TOKEN'"
+                "; create it with 'pulsar init' (first node) or 'pulsar join'"
             } else {
                 ""
             };

@@ -3,6 +3,7 @@
 //!
 //! All errors are those of the system calls.
 
+pub mod arguments;
 pub mod bind_flags;
 pub mod dead_mount;
 pub mod files;

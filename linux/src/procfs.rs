@@ -153,6 +153,8 @@ pub struct Stat {
     pub threads: u32,
     /// When it started, in clock ticks since boot.
     pub started: u64,
+    /// The address of its arguments in its own memory.
+    pub arguments_at: Option<u64>,
     /// The status that `waitpid` would report.
     pub exit_code: u32,
 }
@@ -180,6 +182,7 @@ impl Stat {
             has_only_forked: field(9)?.parse::<u32>().ok()? & 0x40 != 0,
             threads: field(20)?.parse().ok()?,
             started: field(22)?.parse().ok()?,
+            arguments_at: field(48).and_then(|address| address.parse().ok()),
             exit_code: field(52).and_then(|code| code.parse().ok()).unwrap_or(0),
         })
     }

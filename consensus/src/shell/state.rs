@@ -57,7 +57,7 @@ pub enum StateError {
     )]
     Occupied(PathBuf),
     /// The directory holds no node.
-    #[error("{0} holds no node; make one with 'pulsar init' (first node) or 'pulsar join TOKEN'")]
+    #[error("{0} holds no node; make one with 'pulsar init' (first node) or 'pulsar join'")]
     Empty(PathBuf),
     /// The store is gone, and no other node has its contents.
     #[error(

@@ -81,7 +81,7 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
     let advice = if config.serves(*id) {
         format!("That node is up and uses {id}: make sure that the two machines share no device")
     } else {
-        "To keep its data, run 'pulsar disk adopt PATH' on a node, or 'pulsar join TOKEN --disk \
+        "To keep its data, run 'pulsar disk adopt PATH' on a node, or 'pulsar join --disk \
          PATH' without erasing it on a new machine"
             .into()
     };

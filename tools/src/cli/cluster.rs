@@ -170,9 +170,8 @@ pub(super) struct InitArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct JoinArgs {
-    /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster; - reads it
-    /// from standard input. Other users of this machine can see an argument
-    #[arg(required_unless_present = "token_file")]
+    /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster. Without
+    /// it, the command asks for the token, or reads it from standard input
     pub token: Option<String>,
     /// Read the token from this file
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
@@ -323,11 +322,10 @@ pub(super) fn init(place: &DaemonChoice, args: &InitArgs) -> Outcome<u8> {
     );
 
     let started = start_or_tell(place, &args.node, &file, &settings);
-    say!(
-        "\nRun this on each other machine (keep the token secret; 'pulsar token' prints a new \
-         one):\n"
-    );
-    say_verbatim!("  pulsar join {token} --disk PATH --start");
+    say!("\nRun this on each other machine:\n");
+    say_verbatim!("  pulsar join --disk PATH --start");
+    say!("\nIt asks for this token (keep it secret; 'pulsar token' prints a new one):\n");
+    say_verbatim!("  {token}");
     started.map(|()| 0)
 }
 

@@ -115,7 +115,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("token revoke --all", "admit no more machines"),
     (
-        "join --token-file token --disk /dev/sdb --start",
+        "join --disk /dev/sdb --start",
         "add this machine with one disk",
     ),
     (

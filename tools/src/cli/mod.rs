@@ -91,7 +91,7 @@ const VERSION: &str = concat!(
 /// Why a command finds no daemon before `pulsar init`, or after `pulsar node remove`.
 const NO_NODE: &str = "this machine is no node of a cluster";
 /// What to do then.
-const BECOME_NODE: &str = "run 'pulsar init' to create a cluster, or 'pulsar join TOKEN' to join \
+const BECOME_NODE: &str = "run 'pulsar init' to create a cluster, or 'pulsar join' to join \
                            one; if its settings are not in /etc/pulsar, name them with --config";
 /// Why a command finds no daemon after `pulsar dev up`.
 const ONLY_DEV: &str =
@@ -653,7 +653,10 @@ pub fn main_by_name() -> ExitCode {
             fsck::run(&place, &args)
         }),
         _ if umount::NAMES.contains(&name) => umount::run(args.get(1..).unwrap_or_default()),
-        _ => run(help::for_reader(), args, EXIT_USAGE, pulsar),
+        _ => {
+            token::hide_in_arguments(&args);
+            run(help::for_reader(), args, EXIT_USAGE, pulsar)
+        }
     }
 }
 

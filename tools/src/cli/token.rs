@@ -10,10 +10,13 @@ use node::report::answer::{Answer, JoinTokenStatus};
 use node::report::size::duration;
 use node::report::status::SCHEMA_VERSION;
 use serde::Serialize;
+use std::ffi::OsString;
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
 use std::time::Duration;
 
+/// Each token of each version begins with this.
+pub(super) const TOKEN_SIGN: &str = "pulsar-join-";
 /// How much input may hold a token.
 const INPUT_BYTES_MAX: u64 = 1 << 20;
 
@@ -55,6 +58,16 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
         Err("the time must be at least one second".into())
     } else {
         Ok(time)
+    }
+}
+
+/// Takes each token out of the process list, where other users could read it.
+pub(super) fn hide_in_arguments(args: &[OsString]) {
+    let is_token = |arg: &OsString| arg.to_string_lossy().starts_with(TOKEN_SIGN);
+    if args.iter().any(is_token)
+        && let Err(error) = linux::arguments::hide_containing(TOKEN_SIGN)
+    {
+        tell!("warning: other users can read the token in the process list ({error})");
     }
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: a command that these tables do not know is recorded, and the value of an argument
 //! that they do not know is hidden. So a new command can neither be forgotten nor leak a secret.
 
+use crate::cli::token::TOKEN_SIGN;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use node::report::names::show_name;
@@ -103,7 +104,7 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ),
 ];
 /// A value with one of these texts is a secret even in the wrong place.
-const SECRET_SIGNS: [&str; 2] = ["://", "pulsar-join-"];
+const SECRET_SIGNS: [&str; 2] = ["://", TOKEN_SIGN];
 
 /// An argument that the user has given.
 struct Given<'a> {

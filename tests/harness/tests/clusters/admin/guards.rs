@@ -176,7 +176,11 @@ fn tokens_come_from_files_and_pipes() {
     )
     .expect("a file");
 
-    for (name, source) in [("a", "--token-file state/token"), ("b", "- < state/token")] {
+    for (name, source) in [
+        ("a", "--token-file state/token"),
+        ("b", "- < state/token"),
+        ("c", "< state/token"),
+    ] {
         let node = format!(
             "--name {name} --listen {} --state-dir state/{name}",
             free_address()

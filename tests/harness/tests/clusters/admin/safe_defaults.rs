@@ -22,3 +22,18 @@ pulsar apply --prune --yes empty; refused web pulsar ha status web
 "#,
     );
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_token_leaves_the_process_list() {
+    script(
+        r#"
+token=$(pulsar token); pulsar dev --dir . pause 1
+pulsar token revoke "$token" &
+timeout 30 sh -c 'until grep -qszxE "[*]{100,}" /proc/[0-9]*/cmdline; do sleep 0.1; done' || is_late=1
+echo "$token" >token; shown=$(grep -lsFf token /proc/[0-9]*/cmdline || true)
+pulsar dev --dir . resume 1; wait $!
+test -z "${is_late-}$shown"
+"#,
+    );
+}

@@ -26,8 +26,8 @@ make_cluster() {
 
 run() {
     [[ $1 != '$' ]] || return $ELSEWHERE
-    on "${1//[n#]/}" bash -ec "${2//TOKEN/${token-}}" | tee printed || return
-    token=${token:-$(grep -oP 'pulsar join \K\S+' printed)}
+    on "${1//[n#]/}" bash -ec "${2/pulsar join /pulsar join <<<${token-} }" | tee printed || return
+    token=${token:-$(grep -oP 'pulsar-join-\S+' printed)}
 }
 
 all() {
