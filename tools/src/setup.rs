@@ -31,6 +31,38 @@ pub(crate) fn small_runtime() -> Outcome<tokio::runtime::Runtime> {
     linux::runtime::single_threaded().context(|| "cannot start".into())
 }
 
+/// Names the node whose state lies in a directory.
+fn node_in(state_dir: &Path) -> Outcome<Option<String>> {
+    match state::identity(state_dir) {
+        Ok(node) => Ok(Some(format!(
+            "node {} of cluster {}",
+            node.name, node.cluster_name
+        ))),
+        Err(StateError::Empty(_)) => Ok(None),
+        Err(error) => Err(error).context(|| "cannot create a node".into()),
+    }
+}
+
+/// Fails if the settings in this file are those of a node.
+fn refuse_node_of(file: &Path, settings: &Settings) -> Outcome<()> {
+    let node = node_in(&settings.state_dir)?;
+    if daemon::process::daemon_of(settings)?.is_some() {
+        let node = node.unwrap_or_else(|| format!("node {}", settings.name));
+        bail!("this machine is already {node}, and pulsard runs; see 'pulsar status'");
+    }
+
+    if let Some(node) = node {
+        bail!(
+            "this machine is already {node}; 'pulsar start' starts it. To make it a node of \
+             another cluster, remove {} and {}; the data that its disks hold for this cluster is \
+             then lost",
+            file.display(),
+            settings.state_dir.display()
+        );
+    }
+    Ok(())
+}
+
 /// A node under construction.
 pub(crate) struct Making<'a> {
     /// The path where its settings will be.
@@ -57,26 +89,27 @@ impl<'a> Making<'a> {
         let dir = settings.state_dir.join(MAKING);
         let place = settings.state_dir.display();
         let shown = file.display();
-        match state::identity(&settings.state_dir)
-            .map(|node| format!("node {} of cluster {}", node.name, node.cluster_name))
-        {
-            Err(StateError::Empty(_)) => {}
-            Ok(node) if file.exists() => bail!(
-                "this machine is already {node}; 'pulsar start' starts it. To make it a node of \
-                 another cluster, stop pulsard and remove {shown} and {place}; the data that its \
-                 disks hold for this cluster is then lost"
-            ),
-            Ok(node) => bail!(
+
+        // The present settings can name another state directory than this command does.
+        let present = file.exists().then(|| Settings::load(file)).transpose()?;
+        if let Some(present) = &present {
+            refuse_node_of(file, present)?;
+        }
+        if let Some(node) = node_in(&settings.state_dir)? {
+            if present.is_some() {
+                bail!("{place} holds the state of {node}, but {shown} names another directory");
+            }
+            bail!(
                 "{place} holds the state of {node}, but its settings, {shown}, are missing. \
                  Restore them; or remove {place}, and join again with the node's disks"
-            ),
-            Err(e) => return Err(e).context(|| "cannot create a node".into()),
+            );
         }
 
         // A command that was killed in its last step has also left its settings.
-        let is_left = dir.exists()
-            && Settings::load(file).is_ok_and(|left| left.state_dir == settings.state_dir);
-        if file.exists() && !is_left {
+        if let Some(present) = present
+            && !(dir.exists() && present.state_dir == settings.state_dir)
+        {
+            let place = present.state_dir.display();
             bail!(
                 "{shown} exists, but {place} holds no node. To make a new node, remove that file"
             );

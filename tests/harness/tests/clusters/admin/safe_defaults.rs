@@ -37,3 +37,14 @@ test -z "${is_late-}$shown"
 "#,
     );
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_repeated_join_spares_the_settings() {
+    script(
+        r#"
+pulsar token >token; refused 'pulsard runs' pulsar init --listen 127.0.0.1:1 --state-dir other
+refused 'pulsard runs' pulsar join --listen 127.0.0.1:1 --state-dir other <token; test -z "$(grep remove said)"
+"#,
+    );
+}
