@@ -12,11 +12,13 @@ use daemon::mounts::table::mounted;
 use nix::unistd::{Gid, Group, Uid, User};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
+use node::report::names::show_name;
 use node::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use node::report::size::{Size, human, refuse_plus};
 use node::report::status::SCHEMA_VERSION;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -153,15 +155,20 @@ pub(super) struct Location {
     pub(super) is_in_snapshot: bool,
 }
 
+/// Any user can name a directory, so its control characters must not reach a terminal.
+pub(super) fn show_dir(dir: &Path) -> String {
+    show_name(dir.as_os_str().as_bytes())
+}
+
 impl Location {
     pub(super) fn of(dir: &Path) -> Outcome<Location> {
-        let found = std::fs::metadata(dir).context(|| format!("cannot find {}", dir.display()))?;
+        let found = std::fs::metadata(dir).context(|| format!("cannot find {}", show_dir(dir)))?;
         let device = linux::Device::of(found.dev());
         let Some(mount) = mounted()?.into_iter().find(|mount| mount.device == device) else {
-            bail!("{} is not in a mount of Pulsar", dir.display());
+            bail!("{} is not in a mount of Pulsar", show_dir(dir));
         };
         if !found.is_dir() {
-            bail!("{} is not a directory", dir.display());
+            bail!("{} is not a directory", show_dir(dir));
         }
 
         let fs = mount.name().to_owned();
@@ -180,7 +187,7 @@ impl Location {
 fn locate(dir: &Path) -> Outcome<(String, Subject)> {
     let location = Location::of(dir)?;
     if location.is_in_snapshot {
-        bail!("{} is in a snapshot, which has no quotas", dir.display());
+        bail!("{} is in a snapshot, which has no quotas", show_dir(dir));
     }
     Ok((location.fs, location.subject))
 }

@@ -8,7 +8,7 @@ mod walk;
 pub(super) use walk::is_in_snapshots;
 
 use super::DaemonChoice;
-use super::quota::{self, Location};
+use super::quota::{self, Location, show_dir};
 use crate::show::progress::Bar;
 use crate::show::terminal::Stream;
 use crate::show::{json, tables};
@@ -24,7 +24,6 @@ use rustix::io::Errno;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::num::NonZeroUsize;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use walk::{Observer, Usage};
 
@@ -174,7 +173,7 @@ fn show_account(quota: &QuotaList, args: &DuArgs) -> Outcome<u8> {
 
     if let Some(account) = quota.accounts.first() {
         let used = human(account.used_bytes);
-        say_verbatim!("{used}\t{} files\t{}", account.files, args.dir.display());
+        say_verbatim!("{used}\t{} files\t{}", account.files, show_dir(&args.dir));
     }
     quota::warn_of_count(quota);
     if Stream::Output.screen().is_some() {
@@ -196,7 +195,7 @@ fn scan(args: &DuArgs, expected_files: u64) -> Outcome<Scan> {
     };
     let sums = walk::walk(&args.dir, &mut reporter).map_err(std::io::Error::from);
     reporter.bar.clear();
-    let sums = sums.context(|| format!("cannot read {}", args.dir.display()))?;
+    let sums = sums.context(|| format!("cannot read {}", show_dir(&args.dir)))?;
 
     let mut scan = reporter.scan;
     scan.is_complete = scan.unreadable_count == 0;
@@ -229,7 +228,7 @@ fn keep_largest<T>(parts: &mut Vec<(T, Usage)>, count: NonZeroUsize) -> usize {
 fn show_scan(scan: &Scan, dir: &Path) {
     let Usage { used_bytes, files } = scan.total;
     let bound = if scan.is_complete { "" } else { "at least " };
-    let dir = show_name(dir.as_os_str().as_bytes());
+    let dir = show_dir(dir);
     say_verbatim!("{bound}{}\t{files} files\t{dir}", human(used_bytes));
 
     let mut directories = Vec::new();
