@@ -41,7 +41,9 @@ const UNRECORDED: &[&str] = &[
 ];
 /// With one of these words or flags, any command only reports.
 const REPORTING: &[&str] = &["list", "logs", "status", "--dry-run", "--print"];
-/// These commands only report unless they get more arguments than this, apart from `--json`.
+/// These arguments only choose what a command reports, and how.
+const SELECTING: &[&str] = &["--json", "--path"];
+/// These commands only report unless they get more arguments than this, apart from those.
 const REPORTING_WHEN_BARE: &[(&str, usize)] = &[
     ("allow", 0),
     ("fsck", 1),
@@ -93,7 +95,7 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ("replicate", "FS TARGET --at --dir --every --exclude --rate"),
     (
         "snapshot",
-        "FS NAME PATH SNAPSHOT --at --daily --hourly --monthly --tag --weekly",
+        "FS NAME PATH SNAPSHOT --at --daily --hourly --monthly --path --tag --weekly",
     ),
     ("timings", "TIMINGS"),
     ("token", "--uses --valid"),
@@ -179,7 +181,8 @@ impl<'a> Typed<'a> {
         let path = self.words.join(" ");
         let is_below = |name: &&str| path == *name || path.starts_with(&format!("{name} "));
         let is_reporting = |word: &&str| self.words.contains(word) || self.has(word);
-        let count = self.given.len() - usize::from(self.has("--json"));
+        let is_order = |given: &&Given<'_>| !SELECTING.contains(&given.name.as_str());
+        let count = self.given.iter().filter(is_order).count();
         let is_bare = |(name, most): &(&str, usize)| path == *name && count <= *most;
         // `heal --after` changes the wait, although its verb stays `status`.
         let asks_status = self.asks_status && !self.has("--after");
@@ -285,6 +288,7 @@ mod tests {
             "scrub start",
             "snapshot create list status",
             "snapshot schedule data --off",
+            "snapshot schedule data --path /wiki --remove",
             "timings patient",
             "token",
         ] {
@@ -307,6 +311,7 @@ mod tests {
             "receive /copy --json",
             "scrub status",
             "snapshot schedule data",
+            "snapshot schedule data --path /wiki",
             "status -x",
         ] {
             assert_eq!(recorded(line), None, "{line}");
@@ -345,6 +350,45 @@ mod tests {
     fn names_below(command: &Command) -> Vec<String> {
         let inner = command.get_subcommands().flat_map(names_below);
         command.get_arguments().map(name_of).chain(inner).collect()
+    }
+
+    /// The arguments whose values the history hides on purpose, as in `OPEN_VALUES`.
+    const SECRET_VALUES: &[(&str, &str)] = &[];
+
+    /// Collects the arguments of recorded commands that neither table lists.
+    fn find_undecided(command: &Command, words: &[&str], undecided: &mut Vec<String>) {
+        let path = words.join(" ");
+        if UNRECORDED.contains(&&*path) || words.iter().any(|word| REPORTING.contains(word)) {
+            return;
+        }
+
+        let tables = OPEN_VALUES.iter().chain(SECRET_VALUES);
+        let rows = tables.filter(|(of, _)| *of == words[0]);
+        let decided = Vec::from_iter(rows.flat_map(|(_, names)| names.split(' ')));
+        for arg in command.get_arguments() {
+            let is_text = arg.get_action().takes_values() && arg.get_possible_values().is_empty();
+            let is_shown = !arg.is_global_set() && !arg.is_last_set();
+            if is_text && is_shown && !decided.contains(&&*name_of(arg)) {
+                undecided.push(format!("{path} {}", name_of(arg)));
+            }
+        }
+
+        for inner in command.get_subcommands() {
+            find_undecided(inner, &[words, &[inner.get_name()]].concat(), undecided);
+        }
+    }
+
+    #[test]
+    fn each_argument_is_open_or_secret() {
+        let pulsar = help::command().subcommands(other_programs());
+        let mut undecided = Vec::new();
+        for command in pulsar.get_subcommands() {
+            find_undecided(command, &[command.get_name()], &mut undecided);
+        }
+        assert!(
+            undecided.is_empty(),
+            "add these to OPEN_VALUES or SECRET_VALUES: {undecided:#?}"
+        );
     }
 
     #[test]
