@@ -276,23 +276,26 @@ fn slice_path(slice: &str) -> String {
 }
 
 /// The settings that Pulsar adds to a unit while it runs it.
-fn drop_in(supervisor: Option<&str>, env: &BTreeMap<String, String>) -> String {
-    let escape = |c: char| match c {
-        '%' => "%%".into(),
-        _ if c.is_ascii() && !c.is_ascii_alphanumeric() => format!("\\x{:02x}", u32::from(c)),
-        _ => c.to_string(),
-    };
-    let mut text = format!(
+fn drop_in(supervisor: Option<&str>) -> String {
+    format!(
         "[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n",
         supervisor.unwrap_or("network.target")
-    );
+    )
+}
 
+/// The variables as systemd reads them from an `EnvironmentFile=`.
+fn variables_text(env: &BTreeMap<String, String>) -> String {
+    const SPECIAL_IN_QUOTES: &str = "\"\\`$";
+    let mut text = String::new();
     for (key, value) in env {
-        let _ = writeln!(
-            text,
-            "Environment=\"{key}={}\"",
-            String::from_iter(value.chars().map(escape))
-        );
+        let _ = write!(text, "{key}=\"");
+        for c in value.chars() {
+            if SPECIAL_IN_QUOTES.contains(c) {
+                text.push('\\');
+            }
+            text.push(c);
+        }
+        text += "\"\n";
     }
     text
 }
@@ -394,6 +397,19 @@ impl Unit {
         Path::new(PERMITS).join(self.name.replace('\\', "+"))
     }
 
+    /// systemd shows `Environment=` to all users, so the variables lie in a file that only root
+    /// can read. Like a permit, it stays after the unit has ended.
+    fn variables_file(&self) -> PathBuf {
+        self.permit().with_extension("variables")
+    }
+
+    fn write_variables(&self, env: &BTreeMap<String, String>) -> io::Result<()> {
+        let text = variables_text(env);
+        std::fs::create_dir_all(PERMITS)
+            .and_then(|()| linux::files::replace(&self.variables_file(), text.as_bytes(), 0o600))
+            .map_err(failed(format!("cannot write to {PERMITS}")))
+    }
+
     /// Lets systemd start the unit's commands.
     pub(super) fn allow_commands(&self) -> io::Result<()> {
         std::fs::create_dir_all(PERMITS)
@@ -488,7 +504,9 @@ impl Unit {
         env: &BTreeMap<String, String>,
     ) -> io::Result<()> {
         self.remove_file(NO_STOP_FILE);
-        let mut text = drop_in(supervisor, env);
+        self.write_variables(env)?;
+        let mut text = drop_in(supervisor);
+        let _ = writeln!(text, "EnvironmentFile={}", self.variables_file().display());
         // Only a stop could end a unit that remains, and that would run its commands after a kill.
         if self.is_checked {
             text += "RemainAfterExit=no\n";
@@ -584,6 +602,8 @@ impl Unit {
 
     fn release(&self) {
         self.remove_file(DROP_IN);
+        // An instance that somebody starts by hand must not get the service's secrets.
+        let _ = self.write_variables(&BTreeMap::new());
         self.tidy();
     }
 
@@ -697,10 +717,8 @@ mod tests {
 
     #[test]
     fn variables_stay_text_in_a_unit() {
-        let text = drop_in(None, &[("A".into(), "1\"\nExecStart=%h\\".into())].into());
-        assert_eq!(
-            text.lines().last(),
-            Some(r#"Environment="A=1\x22\x0aExecStart\x3d%%h\x5c""#)
-        );
+        let value = "1\"\nB=$HOME `id` %h\\";
+        let text = variables_text(&[("A".into(), value.into())].into());
+        assert_eq!(text, "A=\"1\\\"\nB=\\$HOME \\`id\\` %h\\\\\"\n");
     }
 }

@@ -15,7 +15,7 @@ set_up() {
     echo 'host all all 10.88.0.0/24 trust' >>"root1/etc/postgresql/$VERSION/main/pg_hba.conf"
     for node in 2 3; do cp -a root1/etc/postgresql "root$node/etc"; cp -a root1/var/log/postgresql "root$node/var/log"; done
     on 1 pulsar ha add db --unit "$UNIT" --dir /mnt/pg --ip $ADDRESS --check 'pg_isready -q' --env 'NOTE=100% "$sure"'
-    on 1 systemctl show -p Environment "$UNIT" | grep -F '100% \"\$sure\"'
+    on 1 grep -zxF 'NOTE=100% "$sure"' "/proc/$(on 1 systemctl show -P MainPID "$UNIT")/environ"
     pgbench -q -i -s 2 -h $ADDRESS -U postgres
 }
 
