@@ -318,7 +318,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "let 'docker volume create -d pulsar' work on all nodes",
     ),
     (
-        "volume create db --size 10G --exclusive",
+        "volume create db --size 10G",
         "a volume for one node at a time",
     ),
     (

@@ -267,6 +267,8 @@ impl Plugin {
     fn create(&self, name: &Name, options: &Value) -> Result<()> {
         let mut spec = Spec {
             owner: Client::Docker.name().into(),
+            // A database on a second node would destroy the data of the first.
+            is_exclusive: true,
             ..Spec::default()
         };
         let mut from = None::<Handle>;
@@ -294,8 +296,9 @@ impl Plugin {
 
         // The nodes of a swarm all create the same volume. But a database must not take a shared
         // one for its own.
+        let demands_exclusive = spec.is_exclusive && options.get("exclusive").is_some();
         if !self.volumes.create(name, &spec, from.as_ref())?
-            && spec.is_exclusive
+            && demands_exclusive
             && !self.volumes.spec(name)?.is_exclusive
         {
             return Err(invalid(format!(

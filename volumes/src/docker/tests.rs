@@ -47,14 +47,14 @@ impl Engine {
     }
 }
 
-/// Two engines, and an exclusive volume.
+/// Two engines, and a volume that is exclusive by default.
 fn engines() -> (Fake, Engine, Engine) {
     let fake = Fake::new();
     let one = Engine::new(&fake, "n1");
     let two = Engine::new(&fake, "n2");
     one.call(
         "Create",
-        &json!({ "Name": "db", "Opts": { "exclusive": "true", "size": "2000000" } }),
+        &json!({ "Name": "db", "Opts": { "size": "2000000" } }),
     )
     .unwrap();
     (fake, one, two)
@@ -72,7 +72,12 @@ fn an_exclusive_volume_has_one_node() {
     assert!(
         ["Mount", "Remove"]
             .iter()
-            .all(|call| two.on(call, "c").unwrap_err().ends_with("another node: n1"))
+            .all(|call| two.on(call, "c").unwrap_err().contains("another node: n1"))
+    );
+    assert!(
+        two.on("Mount", "c")
+            .unwrap_err()
+            .contains("exclusive=false")
     );
 
     one.on("Unmount", "b").unwrap();
@@ -84,6 +89,18 @@ fn an_exclusive_volume_has_one_node() {
         (one.call("List", &Value::Null), fake.state().tenancies.len()),
         (Ok(json!({ "Volumes": [] })), 0)
     );
+}
+
+#[test]
+fn a_shared_volume_stays_shared() {
+    let fake = Fake::new();
+    let engines = ["n1", "n2"].map(|node| Engine::new(&fake, node));
+    let shared = json!({ "Name": "db", "Opts": { "exclusive": "false" } });
+    engines[0].call("Create", &shared).unwrap();
+    for engine in &engines {
+        engine.on("Create", "").unwrap();
+        engine.on("Mount", "a").unwrap();
+    }
 }
 
 #[test]

@@ -556,7 +556,16 @@ impl Volumes {
             (grant, _) => grant?,
         };
         if !grant.in_the_way.is_empty() {
-            return Err(in_use(handle, &grant.in_the_way));
+            let error = in_use(handle, &grant.in_the_way);
+            let is_exclusive = opened.spec.as_ref().is_some_and(|spec| spec.is_exclusive);
+            if is_exclusive && access == Access::Exclusive {
+                let advice = format!(
+                    "It is exclusive to one node. If its programs can share their files, stop \
+                     them, and run 'pulsar volume set {handle} exclusive=false'"
+                );
+                return Err(Error::new(error.kind, format!("{error}. {advice}")));
+            }
+            return Err(error);
         }
 
         self.require_no_restore(fs, &handle.path())?;

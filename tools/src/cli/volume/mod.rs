@@ -158,9 +158,12 @@ pub(super) struct NewVolume {
     /// The limit on its space, such as 10G [default: that of its source, or none]
     #[arg(long, value_parser = size)]
     size: Option<u64>,
-    /// Let only one node use it at a time, as a database needs
+    /// Let only one node use it at a time, as a database needs. This is the default
     #[arg(long)]
     exclusive: bool,
+    /// Let containers on several nodes use it at once
+    #[arg(long, conflicts_with = "exclusive")]
+    shared: bool,
     /// Never kill its containers, even if they get errors until their restart
     #[arg(long)]
     no_restart: bool,
@@ -461,7 +464,7 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
     let from = from.map(|from| resolve(volumes, from)).transpose()?;
     let spec = Spec {
         size_bytes: new.size,
-        is_exclusive: new.exclusive,
+        is_exclusive: !new.shared,
         never_restarts: new.no_restart,
         ..Spec::default()
     };
@@ -485,7 +488,15 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
     };
     let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
 
-    match (is_new, found == Spec { size_bytes, ..spec }) {
+    // An existing volume need not have today's default.
+    let is_exclusive = spec.is_exclusive && (new.exclusive || found.is_exclusive);
+    let wanted = Spec {
+        size_bytes,
+        is_exclusive,
+        ..spec
+    };
+
+    match (is_new, found == wanted) {
         (true, _) => say!("created the volume {name}"),
         // A script that wants a copy must not continue with other files.
         (false, true) if from.is_none() => say!("the volume {name} exists already"),

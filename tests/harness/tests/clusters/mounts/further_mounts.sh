@@ -130,7 +130,7 @@ wait_for_a_majority() {
 }
 
 mount_a_volume() {
-    on 1 volume create db; on 1 snapshot create pulsar.volumes@before
+    on 1 volume create db --shared; on 1 snapshot create pulsar.volumes@before
     on 2 mount pulsar.volumes:/volumes/db/data a; echo new >a/file
     says "$PWD/a (n2)" on 1 volume restore db before --yes
     says "$PWD/a (n2)" on 1 volume remove db --yes

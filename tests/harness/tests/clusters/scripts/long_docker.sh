@@ -24,7 +24,7 @@ engine_up() {
 sharing() {
     says '^0$' driver_of 1
     says 'runs on n1, n2 and n3' on 1 pulsar docker enable
-    docker 1 volume create -d pulsar -o size=32M shared >/dev/null
+    docker 1 volume create -d pulsar -o size=32M -o exclusive=false shared >/dev/null
     says shared docker 2 volume ls
     writer 1 one shared
     once 2 shared 'test -s /data/one'

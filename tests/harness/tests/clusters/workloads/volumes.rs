@@ -75,13 +75,7 @@ fn the_plugin_gives_one_node_the_volume() {
     );
     assert!(pulsar(&cluster, 1, &words("docker enable")).contains("the driver runs on n1 and n2"));
 
-    docker(
-        &cluster,
-        1,
-        "Create",
-        &json!({ "size": "2M", "exclusive": "true" }),
-    )
-    .expect("a volume");
+    docker(&cluster, 1, "Create", &json!({ "size": "2M" })).expect("a volume");
 
     let data = PathBuf::from(
         call(2, "Mount").expect("a mount")["Mountpoint"]
@@ -98,7 +92,7 @@ fn the_plugin_gives_one_node_the_volume() {
     assert!(
         ["Mount", "Remove"]
             .into_iter()
-            .all(|name| call(1, name).is_err_and(|why| why.ends_with("another node: n2")))
+            .all(|name| call(1, name).is_err_and(|why| why.contains("another node: n2")))
     );
 
     refused(&cluster, 1, &words("docker disable"), "containers on n2");
