@@ -94,11 +94,19 @@ impl Node {
 
         let mut all = Vec::new();
         for (node, mounts) in theirs.chain([(me, self.own_mounts())]) {
-            all.extend(mounts.into_iter().map(|mount| ClusterMount {
-                node: config.node_name(node),
-                fs: mount.fs,
-                dir: mount.dir,
-            }));
+            for mount in mounts {
+                for dir in [mount.dir].into_iter().chain(mount.directory_mounts) {
+                    let listed = ClusterMount {
+                        node: config.node_name(node),
+                        fs: mount.fs.clone(),
+                        dir,
+                    };
+                    // Each whole mount of a file system reports the same directories.
+                    if !all.contains(&listed) {
+                        all.push(listed);
+                    }
+                }
+            }
         }
         all
     }

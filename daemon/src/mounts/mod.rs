@@ -155,6 +155,7 @@ impl Mounts {
             hides_files_in: Vec::new(),
             dead_binds: state.dead_binds(&mount.dir),
             volumes_by_path: Vec::new(),
+            directory_mounts: Vec::new(),
             events: served.events().map(|report| MountEvents {
                 gaps: report.gaps,
                 last_gap_at: report.last_gap_at,

@@ -255,6 +255,10 @@ pub struct MountInfo {
     /// nodes tell each other these.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes_by_path: Vec<(String, String)>,
+    /// The mount points of its single directories, `FS:/PATH`. Only the nodes tell each other
+    /// these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub directory_mounts: Vec<String>,
     /// Its events for the changes of other nodes, while the setting is on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events: Option<MountEvents>,

@@ -1,6 +1,7 @@
-//! Finds the volumes that somebody has mounted by their paths, with `FS:/PATH` or `mount --bind`.
+//! Finds the mounts of `FS:/PATH`, and the volumes that somebody has mounted by their paths, in
+//! that way or with `mount --bind`.
 //!
-//! Such a mount has no tenancy, because no process would release that after `umount`.
+//! Such a mount of a volume has no tenancy, because no process would release that after `umount`.
 //!
 //! Excludes: the binds of the driver, and those in other namespaces.
 
@@ -25,7 +26,7 @@ fn volume_of<'a>(bind: &'a Mounted, whole: &Mounted) -> Option<&'a str> {
 }
 
 impl Mounts {
-    /// Like [`Mounts::list`], with these volumes.
+    /// Like [`Mounts::list`], with these mounts and volumes.
     pub(crate) fn list_with_volumes(&self) -> Vec<MountInfo> {
         let mut served = self.list();
         let all = table::mounted().unwrap_or_default();
@@ -36,6 +37,15 @@ impl Mounts {
             };
 
             for bind in &all {
+                // Of the driver's binds, only those of `FS:/PATH` depend on the namespace.
+                let is_of_directory = bind.device == whole.device
+                    && bind.dir != whole.dir
+                    && (*is_drivers)(bind, true)
+                    && !(*is_drivers)(bind, false);
+                if is_of_directory {
+                    mount.directory_mounts.push(bind.dir.display().to_string());
+                }
+
                 if let Some(volume) = volume_of(bind, &whole)
                     && !(*is_drivers)(bind, false)
                 {
@@ -43,6 +53,7 @@ impl Mounts {
                     mount.volumes_by_path.push((volume.to_owned(), dir));
                 }
             }
+            mount.directory_mounts.truncate(BINDS_MAX);
             mount.volumes_by_path.truncate(BINDS_MAX);
         }
         served

@@ -60,3 +60,15 @@ test "$(grep -c 31mb said)" -ge 4; test -z "$(grep "$(printf '\033')" said)"
 "#,
     );
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_page_lists_mounts_of_directories() {
+    script(
+        r#"
+mkdir n1/share part; pulsar mount dev:/share part; trap 'umount -l part' EXIT
+page=$(pulsar status --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["page"])')
+timeout 30 sh -c "until curl --noproxy '*' -fsS ${page}page.json | grep -qF '$PWD/part'; do sleep 0.2; done"
+"#,
+    );
+}
