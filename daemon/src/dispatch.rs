@@ -314,6 +314,7 @@ impl Commands {
     async fn add_in_full(self: &Arc<Self>, new: NewDisk, answers: &Answers) -> Outcome<String> {
         let this = self.clone();
         let tell = tell(answers);
+        Box::pin(self.verify_before_add(&new, &tell)).await?;
         in_full(async move { this.add_or_replace(&new, &tell).await }).await
     }
 
@@ -336,6 +337,7 @@ impl Commands {
         let this = self.clone();
         let tell = tell(answers);
         let answers = answers.clone();
+        Box::pin(self.verify_before_fronts(&order, &tell)).await?;
         in_full(async move { Box::pin(this.order_fronts(order, &tell, &answers)).await }).await
     }
 

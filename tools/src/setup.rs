@@ -188,7 +188,9 @@ impl<'a> Making<'a> {
         if !overwrite && config.disks.values().any(|disk| disks.contains(&disk.uuid)) {
             return Verdict::Keep;
         }
-        match judge::device(label, |disk| judge::judge(config, label.cluster, disk)) {
+        match judge::device(label, |disk| {
+            judge::judge_before_join(config, label.cluster, disk)
+        }) {
             // This machine has not written the label, so it may be that of a node yet to start.
             Verdict::Unfinished => Verdict::Ask,
             verdict => verdict,

@@ -1,11 +1,12 @@
 //! Decides whether `join`, `disk add` and `disk replace` may erase a disk with a Pulsar label.
 //!
 //! Invariant: a command erases a copy only while another disk serves a current one. A copy on a
-//! node that is down does not count, because the next command could erase that one too.
+//! node that is down does not count, because the next command could erase that one too. A current
+//! copy can have bad sectors, so the callers also ask [`mirrors_to_verify`].
 
 use super::labels::Identity;
-use cluster::DiskId;
-use cluster::config::Config;
+use cluster::config::{Config, Member, MemberState};
+use cluster::{DiskId, MirrorId};
 use node::report::outdated_copies;
 
 /// The decision about a disk that has a Pulsar label.
@@ -70,7 +71,7 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
         return foreign();
     }
     if config.retired.contains(&uuid) {
-        return Verdict::Ask;
+        return judge_retired(config);
     }
     let Some((id, disk)) = config.disks.iter().find(|(_, disk)| disk.uuid == uuid) else {
         return Verdict::Unfinished;
@@ -104,6 +105,58 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
     }
 }
 
+/// Judges a disk that has left the cluster. Nothing records which mirrors it has had.
+fn judge_retired(config: &Config) -> Verdict {
+    let runs = config.lost_blocks.runs();
+    if runs.iter().all(|run| run.is_acknowledged) {
+        return Verdict::Ask;
+    }
+    let why = "it has left the cluster, but 'pulsar salvage' may find blocks on it that are \
+               damaged on all other copies. To give those blocks up, run 'pulsar losses ack' first";
+    Verdict::Never(why.into())
+}
+
+/// The mirrors in which a disk that is out of service may have the last intact version of a block.
+/// A rebuild reads all blocks, so a mirror that has all its copies again is not among them.
+pub fn mirrors_to_verify(config: &Config, uuid: [u8; 16]) -> Vec<MirrorId> {
+    let member = config.disks.iter().find(|(_, disk)| disk.uuid == uuid);
+    let member = member.map(|(id, _)| *id);
+    let mut mirrors = Vec::new();
+    for (id, mirror) in &config.mirrors {
+        let wanted = config.filesystems.get(&mirror.fs).map_or(0, |fs| fs.copies);
+        let lacks = |counts: &dyn Fn(&Member) -> bool| {
+            config.count_copies(mirror, counts) < usize::from(wanted)
+        };
+        let is_filled = |copy: &Member| config.rollbacks.is_filled(*id, copy.disk);
+
+        let is_at_risk = match member {
+            Some(disk) if config.serves(disk) => false,
+            Some(disk) => {
+                let mut copies = mirror.members.iter();
+                copies.any(|copy| copy.disk == disk && is_filled(copy))
+                    && lacks(&|copy| copy.disk != disk && copy.state == MemberState::InSync)
+            }
+            None => config.retired.contains(&uuid) && lacks(&is_filled),
+        };
+        if is_at_risk {
+            mirrors.push(*id);
+        }
+    }
+    mirrors
+}
+
+/// Like [`judge`], on a machine that has yet to join, and so cannot verify the other copies.
+pub fn judge_before_join(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
+    let verdict = judge(config, cluster, uuid);
+    if matches!(verdict, Verdict::Never(_)) || mirrors_to_verify(config, uuid).is_empty() {
+        return verdict;
+    }
+    let why = "it may have blocks that are damaged on the other copies, and nobody has verified \
+               those. Join without this disk, and then run 'pulsar disk add PATH --overwrite', \
+               which verifies them first";
+    Verdict::Never(why.into())
+}
+
 /// Whether a disk may have lost blocks that no administrator has given up yet.
 fn may_have_wanted_blocks(config: &Config, disk: DiskId) -> bool {
     for fs in outdated_copies::may_be_rescued_by(config, disk) {
@@ -134,7 +187,7 @@ pub(crate) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) 
 mod tests {
     use super::*;
     use cluster::config::{BlockSpan, Command, HeldCopy, LostBlockChange, LostRun};
-    use cluster::{BlockNo, MirrorId, NodeId};
+    use cluster::{BlockNo, NodeId};
 
     fn may_erase_the_third(config: &Config) -> bool {
         !matches!(judge(config, config.cluster, [3; 16]), Verdict::Never(_))
@@ -169,6 +222,35 @@ mod tests {
         let acknowledged = [LostBlockChange::Acknowledged(span)];
         config.lost_blocks.apply(&acknowledged);
         assert!(may_erase_the_third(&config));
+    }
+
+    #[test]
+    fn a_join_erases_no_unverified_disk() {
+        let mut config = node::testing::three();
+        assert_eq!(mirrors_to_verify(&config, [3; 16]), []);
+
+        config.apply(&Command::DiskFault { disk: DiskId(3) });
+        assert_eq!(mirrors_to_verify(&config, [3; 16]).len(), 2);
+        let verdict = judge_before_join(&config, config.cluster, [3; 16]);
+        assert!(matches!(verdict, Verdict::Never(_)));
+    }
+
+    #[test]
+    fn a_retired_disk_outlasts_the_rebuild() {
+        let mut config = node::testing::three();
+        let retired = [9; 16];
+        config.retired.insert(retired);
+        assert_eq!(mirrors_to_verify(&config, retired), []);
+        assert_eq!(judge(&config, config.cluster, retired), Verdict::Ask);
+
+        let mirror = config.mirrors.get_mut(&MirrorId(1)).unwrap();
+        mirror.members.pop();
+        assert_eq!(mirrors_to_verify(&config, retired), [MirrorId(1)]);
+
+        let span = BlockSpan::new(BlockNo::new(MirrorId(1), 7), 1);
+        config.lost_blocks.add(LostRun::new(span, None));
+        let verdict = judge(&config, config.cluster, retired);
+        assert!(matches!(verdict, Verdict::Never(_)));
     }
 
     #[test]

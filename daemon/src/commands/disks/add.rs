@@ -115,8 +115,8 @@ impl Commands {
         let old_path = self.path_of(&failed).await?;
         let label = labels::read(&wanted.path).await;
         let config = self.node.config();
-        let back = label.as_ref().and_then(labels::Identity::back);
-        if back.is_some_and(|back| back.disk == failed) {
+        let own = label.as_ref().filter(|label| !label.is_ssd());
+        if own.is_some_and(|label| label.uuid == failed) {
             if let Verdict::Never(why) = judge_on_node(&config, config.cluster, failed) {
                 bail!("disk {}: {why}", wanted.path.display());
             }
@@ -127,7 +127,7 @@ impl Commands {
                     wanted.path.display()
                 );
             }
-            // The daemon still has a disk open whose SSD has failed.
+            // The daemon keeps a failed disk open.
             self.node.close_device(&failed).await;
         }
 

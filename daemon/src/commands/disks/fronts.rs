@@ -26,10 +26,10 @@ use std::time::Duration;
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The back of a disk that is out of service.
-struct Stranded {
+pub(super) struct Stranded {
     id: DiskId,
     path: PathBuf,
-    label: BackLabel,
+    pub(super) label: BackLabel,
 }
 
 /// The size of the front that a new disk on a device gets.
@@ -167,8 +167,8 @@ impl Commands {
         Ok(stranded)
     }
 
-    /// Data without its tags is useless. So each back becomes a new disk that replaces the old one.
-    async fn replace_ssd(&self, id: DiskId, ssd: Wanted, tell: &Tell) -> Outcome<String> {
+    /// Finds the backs that have lost the same SSD as a disk. Refuses if the cluster needs one.
+    pub(super) async fn backs_to_rebuild(&self, id: DiskId) -> Outcome<Vec<Stranded>> {
         if self.require_served_here(id).is_ok() {
             bail!(
                 "{id} works; to move its front to another SSD, run 'pulsar disk front {id} PATH'"
@@ -186,11 +186,18 @@ impl Commands {
         backs.retain(|back| back.label.ssd == failed);
 
         let config = self.node.config();
+        if let Some(copy) = backs.iter().find_map(|back| config.most_needed(back.id)) {
+            return Err(refusal(&config, copy));
+        }
+        Ok(backs)
+    }
+
+    /// Data without its tags is useless. So each back becomes a new disk that replaces the old one.
+    async fn replace_ssd(&self, id: DiskId, ssd: Wanted, tell: &Tell) -> Outcome<String> {
+        let backs = self.backs_to_rebuild(id).await?;
+        let config = self.node.config();
         let mut blocks = 0;
-        for Stranded { id, path, .. } in &backs {
-            if let Some(copy) = config.most_needed(*id) {
-                return Err(refusal(&config, copy));
-            }
+        for Stranded { path, .. } in &backs {
             blocks += new_front_blocks(path).await?;
         }
         let checked = self.check_ssd(&ssd, blocks, None, tell).await?;

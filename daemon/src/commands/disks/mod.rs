@@ -2,6 +2,7 @@
 
 mod add;
 mod adopt;
+mod erasures;
 mod fronts;
 mod inherit;
 mod listing;

@@ -1,5 +1,6 @@
 //! Copies come and go while a disk has a bad sector that nothing has read yet.
 
+mod erasures;
 mod lost_blocks;
 
 use crate::common::*;
@@ -36,10 +37,14 @@ impl Pair {
     }
 
     pub(crate) fn geometry(&self, node: usize) -> Geometry {
+        self.label(node).geometry
+    }
+
+    pub(crate) fn label(&self, node: usize) -> Label {
         let mut label = [0; BLOCK_BYTES];
         let disk = File::open(self.cluster.disk(node)).unwrap();
         disk.read_exact_at(&mut label, 0).unwrap();
-        Label::decode(&label).unwrap().geometry
+        Label::decode(&label).unwrap()
     }
 
     /// The sector of a stopped node's disk that holds a block of the file.

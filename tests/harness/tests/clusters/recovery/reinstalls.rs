@@ -104,15 +104,36 @@ fn overwrite_erases_a_disk_with_substitutes() {
     let disk = cluster.disk(3).display().to_string();
     refused(&cluster, 1, &["disk", "add", &disk], "pulsar disk adopt");
 
-    let output = join(&cluster, &free_address(), &["--overwrite", "--name=n3"]).1;
+    // A machine outside the cluster cannot verify the other copies.
+    let output = join(&cluster, &free_address(), &["--overwrite", "--name=n4"]).1;
+    let way = "Join without this disk";
+    assert!(output.errors.contains(way), "{}", output.errors);
+
+    let token = pulsar(&cluster, 1, &["token"]);
+    let output = Joined::make(&cluster, &token, "n3", &free_address(), None).1;
     assert!(
         output.errors.contains("node remove n3"),
         "{}",
         output.errors
     );
-    let (_new, output) = join(&cluster, &free_address(), &["--overwrite", "--name=n4"]);
-    assert!(output.text.contains("prepared"), "{}", output.errors);
+    let (new, output) = Joined::make(&cluster, &token, "n4", &free_address(), None);
+    assert_eq!(output.code, 0, "{}", output.errors);
+    new.run(&["disk", "add", &disk, "--overwrite", "--sparse"]);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
+    wait_whole(&cluster, 1, 3);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_join_erases_a_rebuilt_disk() {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.kill(&[3]);
+    wait_down(&cluster, 3);
+    pulsar(&cluster, 1, &["node", "remove", "n3"]);
+    cluster.wait_in_sync();
+
+    let (_new, output) = join(&cluster, &free_address(), &["--overwrite", "--name=n3"]);
+    assert!(output.text.contains("prepared"), "{}", output.errors);
     wait_whole(&cluster, 1, 3);
 }
 
