@@ -331,7 +331,9 @@ impl Node {
 
         if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
-            let blocks = |loss: &Loss| !loss.is_of_mirrors() && !loss.cause.is_of_stores();
+            let blocks = |loss: &Loss| {
+                !loss.is_of_mirrors() && !loss.cause.is_of_stores() && loss.cause != Cause::Repair
+            };
             for loss in losses.iter_mut().rev().filter(|loss| blocks(loss)) {
                 loss.blocked = loss
                     .fs

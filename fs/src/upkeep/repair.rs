@@ -9,6 +9,7 @@
 //! - Each step is an ordinary operation, so a second repair continues after a crash.
 //! - No step replaces a block while a copy is missing, because that copy may be good.
 
+mod announcer;
 mod claims;
 mod directories;
 mod extents;
@@ -19,6 +20,7 @@ mod renames;
 mod snapshots;
 mod stray_copies;
 
+pub use announcer::Announcer;
 pub(crate) use claims::parts_in_use;
 
 use super::check::{Issue, Name, Problem, Progress, Report, damage};
@@ -39,9 +41,8 @@ const ROUNDS_MAX: usize = 100;
 /// Returns whether all copies have been available since the repair began.
 pub type IsWhole<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 
-/// Receives the inodes that a repair is about to change. An interrupted repair returns no changes,
-/// and the next one finds these inodes sound.
-pub type Announce<'a> = &'a mut (dyn FnMut(BTreeSet<Ino>) + Send);
+/// Hears of the changes that a repair is about to make.
+pub type Announce<'a> = &'a mut (dyn Announcer + 'a);
 
 /// A change that a repair makes to an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,7 +117,8 @@ impl fmt::Display for Change {
                 write!(
                     f,
                     "drop the damaged quotas; check the limits with 'pulsar quota list', and set \
-                     them again"
+                     them again. Accounts without their limits cannot grow until you do that, or \
+                     run 'pulsar quota ack'"
                 )
             }
             Change::History => write!(
@@ -354,7 +356,7 @@ impl FileSystem {
                 break;
             }
 
-            announce(plan.iter().map(|(ino, _)| *ino).collect());
+            announce.announce(&plan).await;
             let applied = self.apply(plan, is_whole, progress).await;
             if self.has_quotas() {
                 // A later round mends a damaged quota file.

@@ -38,6 +38,8 @@ pub enum Cause {
     OverQuota,
     /// The stores into a mapping have met another error, such as a damaged block.
     WriteFailed,
+    /// `pulsar fsck --repair` has begun to change files, and nobody has got its report.
+    Repair,
     /// The record was damaged, or comes from a later version.
     #[default]
     #[serde(other)]
@@ -289,6 +291,11 @@ impl Loss {
                 return format!(
                     "{fs} may lack its newest data: disks were restored from older images, or \
                      have lost a part of their log"
+                );
+            }
+            Cause::Repair => {
+                return format!(
+                    "a repair is changing {files} of {fs}, or was interrupted before it listed them"
                 );
             }
             Cause::Unknown => {

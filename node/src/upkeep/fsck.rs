@@ -8,6 +8,7 @@
 
 use super::hurt::MirrorsAway;
 use super::repair::{self, RepairLog, repair_into};
+use super::repaired_files::RepairedFiles;
 use crate::collector::Collector;
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, tell};
@@ -179,6 +180,7 @@ impl Node {
         let is_whole = || self.config().epoch == epoch;
         let progress = &mut tell(answers);
         let mut log = RepairLog::default();
+        let mut files = RepairedFiles::new(self, name, &fs);
 
         // A copy that has returned since the check may have brought older versions.
         if began != epoch {
@@ -188,6 +190,7 @@ impl Node {
             return Err(failed(FsError::Again));
         }
         if older == Some(OlderVersions::Accept) {
+            files.announce_older(&hurt).await;
             log.lines = self.accept_older(&fs, &hurt).await?;
             log.repaired = log.lines.len() as u64;
             found = fs.check(progress).await.map_err(failed)?;
@@ -198,7 +201,7 @@ impl Node {
         }
 
         for may_free in [true, false] {
-            found = repair_into(&mut log, name, &fs, found, &is_whole, progress)
+            found = repair_into(&mut log, name, &fs, found, &is_whole, &mut files, progress)
                 .await
                 .map_err(failed)?;
             hurt = self.hurt_files(id, name, &fs, answers).await?;
@@ -227,6 +230,9 @@ impl Node {
         hurt.drop_repeats(&mut found);
         let mut report = log.report(name, &fs, &found).await;
         hurt.add_to(&mut report);
+        if !answers.is_closed() {
+            files.withdraw().await;
+        }
         Ok(report)
     }
 

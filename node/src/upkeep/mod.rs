@@ -6,6 +6,7 @@ mod fsck;
 mod hurt;
 mod plans;
 pub mod repair;
+mod repaired_files;
 mod reverts;
 pub(crate) mod scrub;
 mod snapshots;

@@ -4,8 +4,9 @@ use crate::report::answer::TaskReport;
 use crate::report::check::{place_of, report_of, summary};
 use fs::upkeep::check::{Issue, Problem, Progress, Report, cause};
 use fs::upkeep::gc::{GcOptions, GcReport};
-use fs::upkeep::repair::IsWhole;
+use fs::upkeep::repair::{Announce, IsWhole};
 use fs::{FileSystem, FsError, Ino};
+use std::collections::BTreeSet;
 
 fn unnamed(found: &Report) -> Vec<Ino> {
     let is_unnamed = |issue: &&Issue| matches!(issue.problem, Problem::Unnamed | Problem::CutOff);
@@ -64,10 +65,11 @@ pub async fn repair(
     fs: &FileSystem,
     found: Report,
     is_whole: IsWhole<'_>,
+    announce: Announce<'_>,
     progress: Progress<'_>,
 ) -> Result<TaskReport, FsError> {
     let mut log = RepairLog::default();
-    let found = repair_into(&mut log, name, fs, found, is_whole, progress).await?;
+    let found = repair_into(&mut log, name, fs, found, is_whole, announce, progress).await?;
     Ok(log.report(name, fs, &found).await)
 }
 
@@ -78,6 +80,7 @@ pub(super) async fn repair_into(
     fs: &FileSystem,
     found: Report,
     is_whole: IsWhole<'_>,
+    announce: Announce<'_>,
     progress: Progress<'_>,
 ) -> Result<Report, FsError> {
     // Beside writers, the leftovers include removals in progress, which end by themselves.
@@ -89,7 +92,9 @@ pub(super) async fn repair_into(
             .count()
     };
     let before = damage(&found);
-    let (tried, mut found) = fs.repair(found, is_whole, progress).await?;
+    let (tried, mut found) = fs
+        .repair_except(BTreeSet::new(), found, is_whole, announce, progress)
+        .await?;
     log.repaired += before
         .saturating_sub(damage(&found))
         .max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;

@@ -153,7 +153,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         match WritableDisks::open(disks, id, name).await {
             Ok(writable) => {
                 report = writable
-                    .repair(depth, bad.into_keys().collect(), progress)
+                    .repair(depth, bad.into_keys().collect(), &bar)
                     .await
                     .map_err(|e| e.code(exit::OPERATIONAL))?
             }

@@ -5,23 +5,28 @@
 //!
 //! Invariants:
 //! - It writes only if it has all copies, and no daemon can hold any block of them in its cache.
+//! - It leaves a reverted file system to the cluster, which alone can finish that repair.
+//! - It names each file before it changes that file.
 //! - It destroys no older version of lost metadata. Only `pulsar fsck` offers that choice.
 
 use super::Disks;
 use super::age::Given;
 use super::halves::Ssds;
 use super::solo::Solo;
+use crate::show::progress::Bar;
 use cluster::config::{BlockSpan, Config, DiskHealth, Drainee, MemberState};
-use cluster::{BlockNo, Cluster, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
+use cluster::{BlockNo, BoxFuture, Cluster, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
 use daemon::host::wall_ns;
-use fs::FileSystem;
 use fs::upkeep::check::Progress;
+use fs::upkeep::repair::{Announcer, Change};
+use fs::{FileSystem, Ino};
 use mirror::{BlockHealth, Kind, Mirror, MirrorOptions, OpenDisk};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::TaskReport;
-use node::report::check::report_of;
+use node::report::check::{place_of, report_of};
 use node::report::status::node_name;
 use node::time;
+use node::upkeep::repair::repair;
 use sld::Sld;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,6 +58,10 @@ fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outc
                 "its copies may have diverged; start all nodes, and follow 'pulsar status'".into(),
             );
         }
+    }
+
+    if !config.suspects(fs).is_empty() {
+        return refuse("it has reverted, and its automatic repair has not ended".into());
     }
 
     for copy in config
@@ -101,6 +110,25 @@ fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outc
             node_name(config, *node)
         )),
         None => Ok(()),
+    }
+}
+
+/// Prints each change before the repair makes it. A stopped cluster has no other place for that.
+struct Terminal<'a> {
+    name: &'a str,
+    fs: &'a FileSystem,
+    bar: &'a Bar,
+}
+
+impl Announcer for Terminal<'_> {
+    fn announce<'a>(&'a mut self, plan: &'a [(Ino, Change)]) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            for (ino, change) in plan {
+                let place = place_of(self.fs, *ino).await;
+                let line = format!("{}: {place}: will {change}", self.name);
+                self.bar.note(&line);
+            }
+        })
     }
 }
 
@@ -170,14 +198,14 @@ impl WritableDisks {
         self,
         depth: Depth,
         bad: BTreeSet<BlockNo>,
-        progress: Progress<'_>,
+        bar: &Bar,
     ) -> Outcome<TaskReport> {
         let what = || format!("cannot repair {}", self.name);
         let disk_failed = || Failure::new(format!("{}: a disk has failed; see 'dmesg'", what()));
         let done = tokio::select! {
             biased;
             () = self.cluster.failure() => Err(disk_failed()),
-            done = self.work(depth, bad, progress) => done.context(what),
+            done = self.work(depth, bad, bar) => done.context(what),
         };
         self.mirror.shutdown().await;
         done
@@ -209,8 +237,9 @@ impl WritableDisks {
         &self,
         mut depth: Depth,
         bad: BTreeSet<BlockNo>,
-        progress: Progress<'_>,
+        bar: &Bar,
     ) -> Result<TaskReport, fs::FsError> {
+        let progress: Progress<'_> = &mut |text, done, total| bar.show(text, done, total);
         let mut most = 0;
         let sld = Sld::start(
             self.cluster.clone(),
@@ -257,7 +286,9 @@ impl WritableDisks {
                 .await
             }
             Depth::Structures => {
-                node::upkeep::repair::repair(&self.name, &fs, found, &|| true, progress).await?
+                let name = &self.name;
+                let mut terminal = Terminal { name, fs: &fs, bar };
+                repair(name, &fs, found, &|| true, &mut terminal, progress).await?
             }
         };
 
@@ -289,8 +320,8 @@ impl WritableDisks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::NodeId;
     use cluster::config::NodeInfo;
+    use cluster::{MirrorId, NodeId};
 
     #[test]
     fn repairs_need_all_disks_and_no_daemon() {
@@ -314,6 +345,10 @@ mod tests {
             refusal(&config, &[9, 7, 9]).contains("older or newer")
                 && refusal(&config, &[9, 10, 9]).contains("older or newer")
         );
+
+        let mut reverted = config.clone();
+        reverted.safeguards.suspect.insert(MirrorId(1), Epoch(8));
+        assert!(refusal(&reverted, &[9, 9, 9]).contains("has reverted"));
 
         config.nodes.insert(
             NodeId(4),

@@ -10,7 +10,8 @@
 //! - An acknowledgement covers only the losses that its node knew, and the earlier ones of the same
 //!   nodes.
 //! - The bounds drop details, but never the alarm.
-//! - A loss of stores ends with its file. That never ends or hides another loss.
+//! - A loss of stores ends with its file, and that of a repair with its report. That never ends or
+//!   hides another loss.
 
 use super::{Cause, Loss};
 use cluster::{FsId, NodeId, VecMap};
@@ -212,10 +213,11 @@ impl Record {
             .filter(move |loss| loss.files.iter().any(|file| file.inode == inode))
     }
 
-    /// Ends the loss of stores with this time, because its file is gone. Returns that loss, if the
-    /// record still had it.
+    /// Ends the loss with this time, because the file with the lost stores is gone, or because the
+    /// repair has listed its files. Returns that loss, if the record still had it.
     pub fn end(&mut self, me: NodeId, time_ms: u64) -> Option<Loss> {
-        let is_meant = |loss: &Loss| loss.time_ms == time_ms && loss.cause.is_of_stores();
+        let may_end = |cause: Cause| cause.is_of_stores() || cause == Cause::Repair;
+        let is_meant = |loss: &Loss| loss.time_ms == time_ms && may_end(loss.cause);
         let at = self.own().position(is_meant)?;
         self.keep_unlisted_mark(me);
         let ended = self.own.remove(at)?.loss;

@@ -1,7 +1,7 @@
 //! The problem `data_lost`.
 
 use super::{Problem, ProblemCode};
-use crate::report::losses::Loss;
+use crate::report::losses::{Cause, Loss};
 use crate::report::sentence::Sentence;
 
 /// The problem that stands for a node's last loss. All users can read it, so it names no file.
@@ -13,6 +13,9 @@ pub(super) fn problem(loss: &Loss) -> Problem {
     } else if loss.cause.is_of_stores() {
         "these files were too many to list; check what programs were writing at that time, and \
          then run 'pulsar losses ack'"
+    } else if loss.cause == Cause::Repair {
+        "if 'pulsar fsck --repair' no longer runs, run it again; then check the files that 'pulsar \
+         losses' lists, and run 'pulsar losses ack'"
     } else if loss.is_unproved {
         "'pulsar losses' lists the barred programs; restart them, and then run 'pulsar losses ack'"
     } else {
@@ -29,7 +32,7 @@ pub(super) fn problem(loss: &Loss) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::losses::{Cause, LostFile};
+    use crate::report::losses::LostFile;
     use crate::report::status::Severity;
     use crate::report::status::{Facts, assess};
     use crate::testing::{facts, three, view};
