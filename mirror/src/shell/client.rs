@@ -627,6 +627,10 @@ impl Client {
         if view.config.level < Level::REVISIONS || Some(mirror) <= known {
             return true;
         }
+        // An offline repair has read its mirrors from the disks, and stores no configuration there.
+        if self.server.is_offline() {
+            return true;
+        }
 
         let newest = MirrorId(view.config.next.mirror - 1);
         let ask = |node| -> BoxFuture<'_, _> {

@@ -59,6 +59,7 @@ pub struct MirrorOptions {
     /// Maximum duration of a call to a disk. A slower disk counts as missing until it responds.
     pub silence_max: Duration,
     /// Whether the layer repairs the disks of a stopped cluster, within that cluster's last epoch.
+    /// It then stores no configuration, and sets no feature or other field in a label.
     pub is_offline: bool,
     /// Whether the disks tell their storage about free space.
     pub may_discard: bool,

@@ -823,6 +823,14 @@ impl Server {
         carrying
     }
 
+    /// See `MirrorOptions::is_offline`.
+    pub(crate) fn is_offline(&self) -> bool {
+        let disks = self.disks();
+        disks
+            .iter()
+            .any(|(_, disk)| disk.with(|core| core.is_offline))
+    }
+
     /// Whether a disk works, and its storage is not full.
     fn has_space(&self, disk: DiskId) -> bool {
         let state = self.state.lock();

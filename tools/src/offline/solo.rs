@@ -5,6 +5,8 @@
 //! - It stays in the stopped cluster's last epoch, and stores no configuration. To the real
 //!   cluster, its writes look like those of a node that died in that epoch.
 //! - Anything that would need a new epoch ends it.
+//! - It keeps the stopped cluster's feature level, so the layers write and check what they do in
+//!   that cluster. `MirrorOptions::is_offline` keeps them from changing the disks' labels.
 
 use cluster::config::{Applied, Command, Config, DiskHealth, MemberState, NodeInfo};
 use cluster::shell::clock::{BootClock, Clock};
@@ -44,14 +46,12 @@ impl Solo {
         )]
         .into();
 
-        // Growth would need a new epoch.
-        (
-            config.level,
-            config.pool,
-            config.drains,
-            config.safeguards,
-            config.placement,
-        ) = Default::default();
+        // Nobody could store a growth, and a file system outside the pool asks for none.
+        config.pool = Default::default();
+        // These name nodes that this cluster lacks.
+        config.drains = Default::default();
+        config.placement = Default::default();
+
         config.filesystems.retain(|id, _| *id == fs);
         config.mirrors.retain(|_, mirror| mirror.fs == fs);
         config.disks.retain(|id, _| {

@@ -26,8 +26,7 @@ const RETRY: Duration = Duration::from_millis(20);
 /// Compares the disks. A finding begins a newer epoch, and this call then never returns.
 pub(crate) async fn compare_disks(client: &Client, view: &View) {
     let disks = client.server.disks();
-    let is_offline = disks.iter().any(|(_, disk)| disk.with(|c| c.is_offline));
-    if view.config.level < Level::MACHINES || is_offline {
+    if view.config.level < Level::MACHINES || client.server.is_offline() {
         return;
     }
 
