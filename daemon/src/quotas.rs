@@ -6,11 +6,12 @@
 //! - A reading outlives its reader, so a large quota file still gets read. A file system that hangs
 //!   delays no other.
 
-use cluster::FsId;
+use cluster::config::LimitKind;
+use cluster::{FsId, VecSet};
 use linux::socket::Peer;
 use node::failure::{Failure, Outcome, bail};
 use node::report::quotas::{QuotaList, QuotaStatus, Subject};
-use node::report::status::MountInfo;
+use node::report::status::{MountInfo, Problem, ProblemCode};
 use node::report::tenancies::TenancyStanding;
 use node::report::volumes::{VolumeStatus, name_in};
 use node::{Accounts, Node};
@@ -74,6 +75,29 @@ async fn newest(
         .last
         .clone()
         .filter(|last| last.ended.elapsed() < age_max)
+}
+
+fn lost_limits_problem(fs: &str, kinds: &VecSet<LimitKind>) -> Option<Problem> {
+    if kinds.is_empty() {
+        return None;
+    }
+
+    let owners = kinds.iter().map(|kind| match kind {
+        LimitKind::Root => "the root directory",
+        LimitKind::Directory => "directories",
+        LimitKind::User => "users",
+        LimitKind::Group => "groups",
+    });
+    let owners = Vec::from_iter(owners).join(", ");
+    let what = format!(
+        "a repair has dropped damaged quotas of file system {fs}, so accounts that may have lost \
+         their limits cannot grow: {owners}"
+    );
+    let action = format!(
+        "set the limits that 'pulsar quota list {fs}' lacks with 'pulsar quota set', and then run \
+         'pulsar quota ack {fs}'"
+    );
+    Some(Problem::new(ProblemCode::QuotaLost, what, action).of_fs(fs))
 }
 
 impl Quotas {
@@ -192,6 +216,23 @@ impl Quotas {
             all.insert(name, full.take(FULL_MAX).map(with_path).collect());
         }
         all
+    }
+
+    /// The problems of the file systems whose last reading has found lost limits.
+    pub(crate) fn lost_limits(&self, node: &Node) -> Vec<Problem> {
+        let config = node.config();
+        let mut problems = Vec::new();
+        for (id, state) in self.0.lock().iter() {
+            let last = state.borrow().last.clone();
+            let accounts = last.as_ref().and_then(|last| last.accounts.as_ref().ok());
+            if let Some(fs) = config.filesystems.get(id)
+                && config.snapshots_of(*id).quota_file.is_some()
+                && let Some(accounts) = accounts
+            {
+                problems.extend(lost_limits_problem(&fs.name, &accounts.lost_limits));
+            }
+        }
+        problems
     }
 
     /// The file systems whose reading has failed or hangs. They have no accounts and no volumes in

@@ -61,6 +61,9 @@ impl Commands {
         if status.current {
             node::report::volumes::add_to(&mut status, volumes, drivers);
             fullness::add_quota_notes(&mut status, &quotas);
+            for problem in self.quotas.lost_limits(&self.node) {
+                status.raise(problem);
+            }
             status.unread_quotas = self.quotas.unread(&self.node);
         }
         fullness::add_forecasts(&mut status, |fs| self.charts.growth_bytes_per_day(fs));

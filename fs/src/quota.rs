@@ -18,6 +18,7 @@
 mod count;
 pub(crate) mod crossing;
 mod forget;
+mod lost_limits;
 mod projects;
 mod quota_file;
 mod reverts;

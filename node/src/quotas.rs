@@ -8,6 +8,7 @@
 //! Excludes: the accounts and the shares (`fs::quota`).
 
 mod accounts;
+mod lost_limits;
 mod volumes;
 
 pub use accounts::Accounts;
@@ -208,6 +209,7 @@ impl Node {
         let shown = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
             QuotaOrder::Set { subject, .. } => Some(subject),
+            QuotaOrder::Acknowledge => return lost_limits::acknowledge(name, fs).await,
             QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => {
                 bail!("{name} has no quotas")
             }
@@ -298,6 +300,7 @@ impl Node {
                 .account_without_count(id, fs, subject, progress)
                 .await?
         {
+            self.note_limit_kind(id, who).await?;
             set_limit(fs, who, bytes, files).await?;
             return fs.recall_shares().await.context(cannot_change);
         }
@@ -310,6 +313,7 @@ impl Node {
                 files,
             } => {
                 let who = self.counted_account(id, fs, subject, progress).await?;
+                self.note_limit_kind(id, who).await?;
                 set_limit(fs, who, bytes, files).await?;
             }
             QuotaOrder::Remove(subject) => self.remove_quota(id, fs, subject, progress).await?,
@@ -317,7 +321,7 @@ impl Node {
                 fs.call_for_count().await.context(cannot_change)?;
                 self.complete_accounts(id, fs, progress).await?;
             }
-            QuotaOrder::List(_) => {}
+            QuotaOrder::List(_) | QuotaOrder::Acknowledge => {}
         }
 
         fs.recall_shares().await.context(cannot_change)
@@ -337,11 +341,13 @@ impl Node {
             return Ok(Some(who));
         }
 
-        // An older daemon would change projects under the token of the count.
+        // An older daemon would change projects under the token of the count. And after a repair,
+        // only a count tells which numbers of projects are in use.
         if let Subject::Directory(dir) = subject
             && fs.has_quotas()
             && self.config().level >= Level::TENANCIES
             && fs.has_no_names(Ino(dir)).await == Ok(true)
+            && fs.lost_limits().await.is_ok_and(|lost| lost.is_empty())
         {
             let project = make_project(self, id, fs, Ino(dir), Purpose::Ordinary, progress).await?;
             return Ok(Some(project));
@@ -437,6 +443,7 @@ impl Node {
     /// Removes the accounts of directories that are gone for good.
     pub(crate) async fn forget_accounts(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
         let what = || "the accounts are out of reach".to_owned();
+        self.note_older_limits(id, fs).await?;
         let dead = fs.dead_projects().await.context(what)?;
         if dead.is_empty() {
             return Ok(());

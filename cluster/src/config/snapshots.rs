@@ -256,6 +256,9 @@ pub struct Snapshots {
     /// The further schedules for some directories. They share the section of the scopes.
     #[serde(skip)]
     pub scoped_schedules: Vec<super::ScopedSchedule>,
+    /// The kinds of limits that its quotas have ever had. They have a section of their own.
+    #[serde(skip)]
+    pub limit_kinds: VecSet<super::LimitKind>,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.
@@ -290,6 +293,8 @@ pub enum SnapshotCommand {
     /// Switches the quotas off, because a revert has undone the creation of this quota file. It
     /// waits for [`Level::REVERTS`].
     ForgetQuotaFile(u64),
+    /// Records that the quotas have limits of this kind. It waits for [`Level::GUARDS`].
+    NoteLimitKind(super::LimitKind),
 }
 
 impl Snapshots {
@@ -541,6 +546,9 @@ impl Config {
             }
             SnapshotCommand::ForgetQuotaFile(file) => {
                 own.quota_file.take_if(|current| current == file);
+            }
+            SnapshotCommand::NoteLimitKind(kind) => {
+                own.limit_kinds.insert(*kind);
             }
             SnapshotCommand::Schedule(schedule) => {
                 own.schedule = *schedule;

@@ -34,6 +34,7 @@ const LOST_BLOCKS: u32 = 31;
 const STAND_INS: u32 = 32;
 const SCOPES: u32 = 33;
 const RESTORES: u32 = 40;
+const LIMIT_KINDS: u32 = 47;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -138,6 +139,15 @@ impl Config {
             tagged.insert(TENANCIES, postcard::to_allocvec(&tenancies)?);
         }
 
+        let kinds = self
+            .snapshots
+            .iter()
+            .map(|(fs, own)| (fs, &own.limit_kinds));
+        let kinds = Vec::from_iter(kinds.filter(|(_, own)| !own.is_empty()));
+        if !kinds.is_empty() {
+            tagged.insert(LIMIT_KINDS, postcard::to_allocvec(&kinds)?);
+        }
+
         let mut replicas =
             Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, own.as_replica)));
         replicas.retain(|(_, record)| *record != ReplicaRecord::default());
@@ -219,6 +229,11 @@ impl Config {
                             postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(&section)?
                         {
                             self.snapshots.entry(fs).or_default().tenancies = tenancies;
+                        }
+                    }
+                    LIMIT_KINDS => {
+                        for (fs, kinds) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
+                            self.snapshots.entry(fs).or_default().limit_kinds = kinds;
                         }
                     }
                     TARGET_PLACES => {

@@ -241,6 +241,10 @@ impl FileSystem {
         tenants: &'a dyn Tenants,
     ) -> BoxFuture<'a, Result<u32>> {
         Box::pin(async move {
+            if let Some(id) = Box::pin(self.revive_project(dir)).await? {
+                return Ok(id);
+            }
+
             let inode = self.inode(dir).await?;
             let mut quota_file = self.open_to_split(inode.project, tenants).await?;
             let parent_of = |(who, account): (Who, Account)| match who {
@@ -285,6 +289,41 @@ impl FileSystem {
                 .await?;
             quota_file.save().await.map(|()| id)
         })
+    }
+
+    /// Gives a directory its project back if a repair has dropped that one's record. The inodes
+    /// still name it.
+    async fn revive_project(&self, dir: Ino) -> Result<Option<u32>> {
+        let inode = self.inode(dir).await?;
+        let id = inode.project;
+        if id == 0 {
+            return Ok(None);
+        }
+        let above = self.lookup(dir, b"..").await?.ino;
+        let parent = self.inode(above).await?.project;
+
+        let who = Who::Project(id);
+        let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
+        let mut account = quota_file.account(who).await?;
+        let around = quota_file.chain(parent).await?;
+        let is_top = around.iter().all(|(outer, _)| *outer != who);
+        if account.project.is_some() || !is_top {
+            return Ok(None);
+        }
+
+        account.project = Some(Project {
+            dir,
+            generation: inode.generation,
+            parent,
+            is_dissolved: false,
+            is_marked: true,
+        });
+        quota_file.set(who, &account).await?;
+        // The projects around it have not paid for its inodes since the repair.
+        quota_file.call_for_count().await?;
+        quota_file.save().await?;
+        self.recall_shares().await?;
+        Ok(Some(id))
     }
 
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes

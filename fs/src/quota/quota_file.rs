@@ -116,7 +116,7 @@ impl FileSystem {
     }
 
     /// Replaces the damaged blocks of the quota file by empty ones. A count restores the use of
-    /// their accounts, but not the limits.
+    /// their accounts, and `lost_limits` stands in for the limits.
     pub(crate) async fn mend_quota_file(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         loop {
             let mut work = self
@@ -125,18 +125,29 @@ impl FileSystem {
                     &mut Locks::new([(ino.object(), Mode::Exclusive)]),
                 )
                 .await?;
-            let mut inode = match damage(self.load(work.tx.source(), ino).await)? {
+            let loaded = match damage(self.load(work.tx.source(), ino).await)? {
                 Err(error @ FsError::TooNew(_)) => return Err(error),
-                loaded => loaded.unwrap_or_else(|_| self.empty_quota_file(ino)),
+                loaded => loaded.ok(),
             };
-            let replaced = btree::mend(&mut work.tx, &mut inode, After::Block(ino.block())).await?;
+            let flags = self
+                .flags_for_damage(work.tx.source(), loaded.as_ref())
+                .await?;
+            let mut inode = loaded.unwrap_or_else(|| self.empty_quota_file(ino));
+
+            // New flags get a commit of their own, so that the empty blocks come after them.
+            let mut is_done = false;
+            if inode.flags & flags == flags {
+                let after = After::Block(ino.block());
+                is_done = btree::mend(&mut work.tx, &mut inode, after).await? == 0;
+            }
+            inode.flags |= flags;
             inode.write(&mut work.tx, &[]);
             if !is_whole() {
                 return Err(FsError::Again);
             }
 
             work.commit().await?;
-            if replaced == 0 {
+            if is_done {
                 return Ok(());
             }
         }
@@ -213,6 +224,17 @@ impl<'a> QuotaFile<'a> {
         }
         self.inode.write(&mut self.work.tx, &[]);
         Ok(())
+    }
+
+    pub(super) fn has_flag(&self, flag: u32) -> bool {
+        self.inode.flags & flag != 0
+    }
+
+    pub(super) fn clear_flag(&mut self, flag: u32) {
+        if self.has_flag(flag) {
+            self.inode.flags &= !flag;
+            self.inode.write(&mut self.work.tx, &[]);
+        }
     }
 
     pub(super) async fn account(&self, who: Who) -> Result<Account> {

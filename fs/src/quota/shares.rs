@@ -285,7 +285,7 @@ impl FileSystem {
                 .retain(|(holder, _)| !self.disk().has_ended(*holder));
         }
 
-        let limit = quota_file.limit_of(who, &account).await?;
+        let limit = quota_file.enforced_limit(who, &account).await?;
         let free_space = account.grant(life, limit, need, nodes);
         quota_file.set(who, &account).await?;
         Ok(Some(Grant {

@@ -9,7 +9,9 @@ use crate::testing::crash::Graph;
 use crate::testing::fixture::CutOff;
 use crate::testing::workload::{Workload, seeds};
 use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
-use cluster::config::{Access, Life, Origin, SnapshotPoint, Tenancy, TenancyStanding, Term, Title};
+use cluster::config::{
+    Access, Life, LimitKind, Origin, SnapshotPoint, Tenancy, TenancyStanding, Term, Title,
+};
 use cluster::{BLOCK_SIZE, Incarnation, NodeId};
 use parking_lot::Mutex;
 use sld::Kind;
@@ -678,6 +680,45 @@ async fn a_full_disk_allows_removals() {
     assert!(nodes.calls_for_count().await);
     nodes.count(async {}).await;
     nodes.require_exact("emptied").await;
+}
+
+#[tokio::test]
+async fn a_lost_leaf_lifts_no_limit() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let root = fs.root();
+    let dir = nodes.dir(root, "dir").await;
+    let project = nodes.project(dir).await;
+    for uid in 1..150 {
+        nodes.limit(Who::User(uid), Some(50), None).await;
+    }
+    fs.memory()
+        .change_snapshots(|all| all.limit_kinds.insert(LimitKind::User));
+
+    fs.tend_shares(true).await.unwrap();
+    let quota_file = fs.disk().snapshots().quota_file.unwrap();
+    for (at, (tag, _)) in fs.memory().image() {
+        if tag.kind == Kind::Extents && tag.owner == quota_file {
+            fs.memory().damage(at);
+        }
+    }
+    fs.repair_all().await.unwrap();
+    nodes.count(async {}).await;
+
+    assert_eq!(file(&fs, 7, root, "a").await, Err(FsError::OverQuota));
+    assert_eq!(file(&fs, 0, dir, "a").await, Err(FsError::OverQuota));
+    file(&fs, 0, root, "of root").await.unwrap();
+
+    nodes.limit(Who::User(7), Some(50), None).await;
+    assert_eq!(nodes.project(dir).await, project);
+    file(&fs, 7, dir, "a").await.unwrap();
+    assert_eq!(file(&fs, 8, root, "b").await, Err(FsError::OverQuota));
+
+    fs.give_up_lost_limits().await.unwrap();
+    fs.recall_shares().await.unwrap();
+    file(&fs, 8, root, "b").await.unwrap();
+    nodes.count(async {}).await;
+    nodes.require_exact("revived").await;
 }
 
 #[tokio::test]

@@ -166,6 +166,14 @@ pub const PARTLY_FREED: u32 = 1024;
 /// Flag in [`Inode::flags`]: a repair has replaced the inode or dropped its history, while scoped
 /// snapshots existed. So a missing old version does not prove that a snapshot never had the inode.
 pub const LOST_PAST: u32 = 2048;
+/// Flag in [`Inode::flags`], only with [`QUOTA_FILE`]: a repair has dropped the root's limit.
+pub const LOST_ROOT_LIMIT: u32 = 1 << 28;
+/// Like [`LOST_ROOT_LIMIT`], for limits of directories.
+pub const LOST_DIRECTORY_LIMITS: u32 = 1 << 29;
+/// Like [`LOST_ROOT_LIMIT`], for limits of users.
+pub const LOST_USER_LIMITS: u32 = 1 << 30;
+/// Like [`LOST_ROOT_LIMIT`], for limits of groups.
+pub const LOST_GROUP_LIMITS: u32 = 1 << 31;
 
 /// The highest value of [`Age::moved`] on the disk. It stands for [`InodePlace::STRAY`].
 const MOVED_MAX: u32 = (1 << 24) - 1;

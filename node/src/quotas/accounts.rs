@@ -12,6 +12,8 @@ use crate::node::Node;
 use crate::report::quotas::{QuotaList, QuotaStatus, Subject};
 use crate::report::status::SCHEMA_VERSION;
 use crate::report::volumes::is_removed;
+use cluster::VecSet;
+use cluster::config::LimitKind;
 use fs::acl::{self, Acl};
 use fs::{FileSystem, FsError, Ino};
 use sld::Purpose;
@@ -36,6 +38,8 @@ struct Directory {
 pub struct Accounts {
     all: BTreeMap<Subject, QuotaStatus>,
     is_counting: bool,
+    /// The kinds of limits that a repair has dropped.
+    pub lost_limits: VecSet<LimitKind>,
     root: u64,
     directories: BTreeMap<u64, Directory>,
 }
@@ -48,6 +52,7 @@ impl Node {
         let is_counting = fs.has_quotas() && self.needs_count(&fs).await.context(what)?;
         let mut accounts = Accounts {
             is_counting,
+            lost_limits: fs.lost_limits().await.context(what)?,
             root: fs.root().0,
             ..Accounts::default()
         };
@@ -290,6 +295,7 @@ mod tests {
         Accounts {
             all,
             is_counting: false,
+            lost_limits: VecSet::new(),
             root: 1,
             directories: tree.map(directory).into(),
         }

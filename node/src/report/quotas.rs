@@ -59,6 +59,8 @@ pub enum QuotaOrder {
     List(Option<Subject>),
     /// Count all files again.
     Recount,
+    /// Give up the limits that a repair has dropped.
+    Acknowledge,
 }
 
 /// The accounts of a file system.

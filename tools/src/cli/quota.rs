@@ -60,6 +60,12 @@ pub(super) enum QuotaCommand {
         #[arg(value_name = "FS|DIR")]
         target: PathBuf,
     },
+    /// Give up the limits that a repair has lost, so that accounts without a limit can grow again
+    Ack {
+        /// Name of the file system, or a directory in it
+        #[arg(value_name = "FS|DIR")]
+        target: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -259,6 +265,7 @@ pub(super) fn run(place: &DaemonChoice, command: QuotaCommand) -> Outcome<u8> {
             return Ok(0);
         }
         QuotaCommand::Recount { target } => (resolve(&target)?.0, QuotaOrder::Recount),
+        QuotaCommand::Ack { target } => (resolve(&target)?.0, QuotaOrder::Acknowledge),
     };
 
     match ask(place, Request::Quotas(fs, order))? {

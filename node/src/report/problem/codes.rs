@@ -537,6 +537,15 @@ problem_codes! {
             quota has its own alert. If it is meant to be full, run `pulsar alert mute quota_full \
             NAME` with a volume, `user:ID`, `group:ID`, a directory's path, or a whole file system.",
     }
+    QuotaLost = "quota_lost" {
+        topic: ProblemTopic::Space,
+        severity: Severity::Warning,
+        without_quorum: WithoutQuorum::Dropped,
+        meaning: "A repair has dropped damaged quotas. Directories, users and groups that may have \
+            lost their limits cannot grow, so their writes fail with `EDQUOT`.",
+        remedy: "Set the missing limits again with `pulsar quota set`. Then run `pulsar quota ack \
+            NAME`, which lets the accounts without a limit grow again.",
+    }
     FsFull = "fs_full" {
         topic: ProblemTopic::Space,
         severity: Severity::Warning,

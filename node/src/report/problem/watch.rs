@@ -140,8 +140,8 @@ impl BlindSpots {
         let lacks_fs = filesystems.any(|fs| self.filesystems.contains(fs));
         let lacks_service = subject.service.is_some() && !self.has_services;
         let is_of_volumes = code.is_some_and(|code| code.info().topic == ProblemTopic::Volumes);
-        let needs_quotas =
-            code == Some(ProblemCode::QuotaFull) || is_of_volumes && subject.nodes.is_empty();
+        let is_of_quotas = matches!(code, Some(ProblemCode::QuotaFull | ProblemCode::QuotaLost));
+        let needs_quotas = is_of_quotas || is_of_volumes && subject.nodes.is_empty();
         let may_have_it = |unread: &String| subject.fs.as_ref().is_none_or(|fs| fs == unread);
         let lacks_quotas = needs_quotas && self.unread_quotas.iter().any(may_have_it);
         !lacks_node && !lacks_fs && !lacks_service && !lacks_quotas
