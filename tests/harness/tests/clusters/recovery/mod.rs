@@ -6,6 +6,7 @@ pub(crate) mod images;
 mod leaving;
 pub(crate) mod pointers;
 mod reinstalls;
+mod repairs;
 pub(crate) mod rescue_load;
 mod rescues;
 mod restored;
