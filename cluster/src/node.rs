@@ -244,6 +244,12 @@ pub trait Cluster: Send + Sync + 'static {
         Incarnation(0)
     }
 
+    /// Whether a peer has shown that this machine is from the past, and no recovery has dealt with
+    /// its disks yet.
+    fn is_restored(&self) -> bool {
+        false
+    }
+
     /// The last member in this process's place. `None` until a view shows this one as a member.
     fn predecessor(&self) -> Option<Predecessor> {
         None

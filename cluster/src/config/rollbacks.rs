@@ -1,8 +1,9 @@
 //! Decides which copies count after a disk was rolled back to an earlier state.
 //!
 //! A copy on such a disk gets a resync if another current copy exists. Otherwise the mirror
-//! reverts to its best copy (`safeguards`). A stale copy may be better still, so the cluster
-//! *holds* it: it stays `Stale` although its disk serves.
+//! reverts to its best copy (`safeguards`), and waits for it if it is away (`later_copies`). If
+//! programs have already worked on the image, the cluster *holds* each copy that may be better: it
+//! stays `Stale` although its disk serves.
 //!
 //! Invariants:
 //! - A held copy gets no write and no resync, and the planner does not drop it.
@@ -12,6 +13,7 @@
 //! Excludes: how the nodes find such a disk (`mirror`), and the repair (`node`).
 
 mod forgotten;
+mod later_copies;
 
 pub use forgotten::ForgottenTime;
 
@@ -322,6 +324,10 @@ impl Config {
             if may_win && self.is_ahead(mirror, *rival, best, found) {
                 best = *rival;
             }
+        }
+
+        if !is_late && self.prefer_later_copy(mirror, best, &rivals, found) {
+            return;
         }
 
         for rival in rivals.into_iter().filter(|rival| *rival != best) {

@@ -222,6 +222,7 @@ impl FixedGroup {
             view,
             lease,
             own_since: Mutex::default(),
+            is_restored: Mutex::default(),
             clock: SimClock::new(Duration::from_secs(1000 * u64::from(node.0)), 0),
             endpoint: self.net.endpoint(node, incarnation),
         })
@@ -448,6 +449,7 @@ pub struct FixedCluster {
     view: watch::Receiver<Arc<View>>,
     lease: Arc<Mutex<Option<Instant>>>,
     own_since: Mutex<Incarnation>,
+    is_restored: Mutex<bool>,
     clock: SimClock,
     endpoint: Arc<SimEndpoint>,
 }
@@ -470,6 +472,11 @@ impl FixedCluster {
         let last = self.group.config().life_of(self.node).1;
         *self.own_since.lock() = Incarnation(last.0 + 1);
         self.group.readmit(self.node);
+    }
+
+    /// The process learns that its machine was restored.
+    pub fn learn_of_restore(&self) {
+        *self.is_restored.lock() = true;
     }
 
     /// The node's clock.
@@ -500,11 +507,16 @@ impl Cluster for FixedCluster {
         *self.own_since.lock()
     }
 
+    fn is_restored(&self) -> bool {
+        *self.is_restored.lock()
+    }
+
     fn finish(&self, epoch: Epoch, layer: Layer) {
         let mut state = self.group.state.lock();
         if epoch != state.config.epoch {
             return;
         }
+        *self.is_restored.lock() = false;
         match state.members.get_mut(&self.node) {
             Some(member) if member.process == self.incarnation => {
                 member.finished = member.finished.max(layer)

@@ -19,6 +19,11 @@ use cluster::ids::{DiskId, Epoch};
 const FIRST_EPOCH: Epoch = Epoch(1);
 
 impl Membership {
+    /// See [`cluster::Cluster::is_restored`].
+    pub(crate) fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+
     /// Whether this node is about to replace its former incarnation, which still counts as up.
     pub(super) fn is_entering(&self) -> bool {
         let nodes = &self.config.nodes;

@@ -327,6 +327,10 @@ impl Cluster for ClusterNode {
         Incarnation(self.shared.own_since.load(Ordering::Acquire))
     }
 
+    fn is_restored(&self) -> bool {
+        self.shared.membership.lock().is_restored()
+    }
+
     fn lease_until(&self) -> Instant {
         Instant(self.shared.lease_until.load(Ordering::Acquire))
     }

@@ -316,6 +316,21 @@ pub(crate) fn lost_records(
     })
 }
 
+/// The finding for a disk of a restored machine, although nobody knows a position that it has lost.
+/// `None` if each of its copies has a current partner, because a resync then suffices.
+pub(crate) fn restored_disk(config: &Config, disk: DiskId, own: &DiskReport) -> Option<Rollback> {
+    if config.only_on(|other| other == disk).is_empty() {
+        return None;
+    }
+
+    let rollback = lost_records(config, disk, own.recovered, &own.timeline)?;
+    Some(Rollback {
+        // The disk has lost only what came after its image, so a partner's age must decide.
+        witnesses: VecSet::new(),
+        ..rollback
+    })
+}
+
 /// The disks whose outdated copies beside those of `disk` were all still current in an epoch. A
 /// half-filled copy never takes over, so it does not count.
 fn partners_current_in(config: &Config, disk: DiskId, epoch: Epoch) -> VecSet<DiskId> {

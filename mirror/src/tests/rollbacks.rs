@@ -1,7 +1,7 @@
 //! Disks return from images that were taken within the current epoch.
 
 use super::*;
-use cluster::config::{PoolCommand, RollbackCommand};
+use cluster::config::{Drainee, PoolCommand, RollbackCommand};
 use cluster::{Command, FsId};
 
 /// Longer than the interval between two checkpoints.
@@ -186,4 +186,83 @@ async fn old_memory_takes_no_write() {
     let written = world.at(1).submit(M, group(vec![write(6, 60)]));
     assert!(tokio::time::timeout(A_WHILE, written).await.is_err());
     assert_eq!(disk.with(|core| core.timeline().last()), last);
+}
+
+fn declare_dead(world: &World, node: u32) {
+    let id = NodeId(node);
+    let nodes = vec![(id, world.group.config().nodes[&id].incarnation)];
+    world.group.apply(&Command::NodesDown { nodes });
+}
+
+async fn assert_waits(world: &World) {
+    let reader = world.at(2);
+    let found = tokio::time::timeout(A_WHILE, read(&reader, 5)).await;
+    assert!(found.is_err(), "the read has returned {found:?}");
+}
+
+/// Only the first node has the value 51, and it is down. The second one has returned from an image.
+async fn with_absent_later_copy() -> World {
+    let mut world = cluster().await;
+    let image = world.disks[&2].fork();
+    put(&world, 51).await;
+    world.crash(1, 1);
+    declare_dead(&world, 1);
+
+    // The third node hears of a position that the image lacks.
+    let written = world.at(3).submit(M, group(vec![write(6, 60)]));
+    within(60, written).await.unwrap();
+    world.crash(2, 1);
+    world.disks.insert(2, image);
+    world.up(2).await;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_wait_for_an_absent_later_copy() {
+    let mut world = with_absent_later_copy().await;
+    assert_waits(&world).await;
+
+    world.up(1).await;
+    world.in_sync().await;
+    assert_eq!(read(&world.at(2), 5).await, 51);
+    world.copies_agree().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_accepted_loss_continues_with_the_image() {
+    let world = with_absent_later_copy().await;
+    assert_waits(&world).await;
+
+    let lost = Drainee::Node(NodeId(1));
+    world
+        .group
+        .apply(&world.group.config().command_to_give_up(lost));
+    assert_eq!(read(&world.at(2), 5).await, 50);
+}
+
+/// No surviving disk and no running node knows a position that the image lacks.
+#[tokio::test(start_paused = true)]
+async fn a_restored_machine_awaits_its_partner() {
+    for is_partner_stale in [false, true] {
+        let mut world = cluster().await;
+        let image = world.disks[&2].fork();
+        put(&world, 51).await;
+        world.crash(1, 1);
+        world.crash(2, 1);
+        if is_partner_stale {
+            declare_dead(&world, 1);
+        }
+        world.disks.insert(2, image);
+        let restored = world.group.up(NodeId(2));
+        restored.learn_of_restore();
+        world.start(2, restored).await;
+        declare_dead(&world, 1);
+        tokio::time::sleep(A_WHILE).await;
+
+        // The leader gives up a copy that has blocked its mirror for a while.
+        declare_dead(&world, 1);
+        assert_waits(&world).await;
+        world.up(1).await;
+        assert_eq!(read(&world.at(2), 5).await, 51);
+    }
 }

@@ -282,6 +282,9 @@ impl Cluster for Wrapped {
     fn own_since(&self) -> cluster::Incarnation {
         self.inner.own_since()
     }
+    fn is_restored(&self) -> bool {
+        self.inner.is_restored()
+    }
     fn lease_until(&self) -> Instant {
         if self.bug == Planted::EndlessLease {
             Instant(u64::MAX)

@@ -1,7 +1,7 @@
 //! Which copy counts after a rollback. The first mirror has its copies on the first two disks.
 
 use super::*;
-use crate::config::{Command, PoolCommand, UsedNumbers};
+use crate::config::{Command, Drainee, PoolCommand, UsedNumbers};
 use crate::ids::{Incarnation, REGION_BLOCKS};
 use crate::testing::test_config;
 
@@ -370,4 +370,60 @@ fn an_abandoned_history_is_not_forgotten() {
         used: UsedNumbers::of(&abandoned),
     });
     assert_eq!(config.forgotten_time(SECOND, &abandoned), None);
+}
+
+fn stop(config: &mut Config, node: u32) {
+    let nodes = vec![(NodeId(node), Incarnation(1))];
+    config.apply(&Command::NodesDown { nodes });
+}
+
+fn give_up(config: &mut Config, node: u32) {
+    let command = config.command_to_give_up(Drainee::Node(NodeId(node)));
+    assert_eq!(config.apply(&command), Applied::Ok);
+    config.check_invariants();
+}
+
+/// Three copies, of which the third was last current in this epoch. The first has returned to its
+/// image, and the others are away.
+fn with_third_copy_from(age: Epoch) -> Config {
+    let mut config = test_config(5, 3, REGION_BLOCKS);
+    config.level = Level::OWN;
+    config.epoch = age;
+    config.apply(&Command::Recovered { epoch: age });
+    stop(&mut config, 3);
+    config.epoch = Epoch(24);
+    config.apply(&Command::Recovered { epoch: Epoch(24) });
+    stop(&mut config, 2);
+    find(&mut config, [(FIRST, rollback(&[]))]);
+    config.check_invariants();
+    config
+}
+
+#[test]
+fn an_absent_later_copy_becomes_current() {
+    // A logged comparison keeps its meaning at the older level.
+    for (level, current) in [(Level::SECTORS, FIRST), (Level::GUARDS, SECOND)] {
+        let mut config = cluster();
+        config.level = level;
+        stop_second(&mut config);
+        find(&mut config, [(FIRST, rollback(&[]))]);
+        assert_eq!(config.in_sync_disks(M), [current]);
+    }
+}
+
+#[test]
+fn nothing_waits_for_an_older_copy() {
+    let mut config = with_third_copy_from(Epoch(IMAGE.0 - 1));
+    assert_eq!(config.in_sync_disks(M), [SECOND]);
+    give_up(&mut config, 2);
+    assert_eq!(config.in_sync_disks(M), [FIRST]);
+}
+
+#[test]
+fn accepted_losses_reach_the_image_last() {
+    let mut config = with_third_copy_from(IMAGE);
+    give_up(&mut config, 2);
+    assert_eq!(config.in_sync_disks(M), [DiskId(3)]);
+    give_up(&mut config, 3);
+    assert_eq!(config.in_sync_disks(M), [FIRST]);
 }

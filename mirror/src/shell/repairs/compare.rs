@@ -39,6 +39,9 @@ pub(crate) async fn compare_disks(client: &Client, view: &View) {
     let mut comparison = positions::compare(&view.config, &reports);
     if comparison.forgotten.is_empty() {
         add_lost_records(&client.server, view, &mut comparison);
+        if client.cluster.is_restored() {
+            add_restored_disks(view, &reports, &mut comparison);
+        }
     }
     if comparison != Comparison::default() {
         return propose(client, view, comparison).await;
@@ -67,6 +70,17 @@ fn add_lost_records(server: &Server, view: &View, comparison: &mut Comparison) {
             && let Some(gap) = positions::lost_records(&view.config, id, note.doubted_in, &timeline)
         {
             comparison.rollbacks.entry(id).or_insert(gap);
+        }
+    }
+}
+
+/// Adds the disks of this restored machine whose last current copies may lack writes.
+fn add_restored_disks(view: &View, reports: &[NodeReport], comparison: &mut Comparison) {
+    for (id, report) in reports.iter().flat_map(|node| &node.disks) {
+        if view.config.node_of(*id) == Some(view.me)
+            && let Some(gap) = positions::restored_disk(&view.config, *id, report)
+        {
+            comparison.rollbacks.entry(*id).or_insert(gap);
         }
     }
 }

@@ -63,7 +63,10 @@ type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: bool) {
     client.server.all_open().await;
     tokio::join!(compare_disks(client, view), exchange_clocks(client, view));
-    for (disk, epoch, since) in behind(client, view, has_old_memory) {
+
+    // Nobody may know the positions that the disks of a restored machine have lost.
+    let is_from_past = has_old_memory || client.cluster.is_restored();
+    for (disk, epoch, since) in behind(client, view, is_from_past) {
         if view.config.serves(disk) {
             distrust_free_space(client, disk).await;
         }
@@ -153,7 +156,7 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
 /// Finds disks here that lack something that the configuration expects of them. Returns for each
 /// disk the last epoch in whose recovery it took part, and the epoch since which its copies may
 /// lack writes.
-fn behind(client: &Client, view: &View, has_old_memory: bool) -> Vec<(DiskId, Epoch, Epoch)> {
+fn behind(client: &Client, view: &View, is_from_past: bool) -> Vec<(DiskId, Epoch, Epoch)> {
     let recovered = view
         .config
         .nodes
@@ -161,7 +164,7 @@ fn behind(client: &Client, view: &View, has_old_memory: bool) -> Vec<(DiskId, Ep
         .map_or(Epoch(0), |n| n.recovered);
     let copies = client.server.copies();
     let has_less = |state: &MemberState, epoch: Epoch| match state {
-        MemberState::InSync => has_old_memory || recovered > epoch,
+        MemberState::InSync => is_from_past || recovered > epoch,
         MemberState::Stale { since } | MemberState::Syncing { since } => *since > epoch,
     };
     let is_behind = |id: DiskId, epoch: Epoch| {

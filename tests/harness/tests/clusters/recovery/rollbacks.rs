@@ -143,6 +143,55 @@ fn the_only_good_copies_survive_a_resync() {
     load.judge(&cluster, &[1, 2, 3], 2, Changes::Go);
 }
 
+/// n1 and n3 have the copies. n1 is down with the later files, and n3 has returned from an image.
+/// Returns the checksums of the files in the image, and of the later ones.
+fn restore_beside_absent_partner(cluster: &RealCluster) -> [String; 2] {
+    pulsar(cluster, 1, &["disk", "remove", "d2"]);
+    let old = fill(cluster, &[2], "old");
+    cluster.wait_healthy();
+    back_up(cluster, 3);
+    let new = fill(cluster, &[2], "new");
+    cluster.stop(&[1]);
+    write_synced(&cluster.mount(2).join("only_on_n3"), b"lost");
+    cluster.kill(&[3]);
+    restore(cluster, 3, DISK);
+
+    drop(pulsar(cluster, 3, &["start"]));
+    cluster.wait_status(2, "the data waits for n1", SOON, |status| {
+        let text = status["problems"].to_string();
+        has_problem(status, "no_current_copy") && text.contains("node remove n1 --accept-loss")
+    });
+    [old, new]
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn later_writes_await_their_absent_node() {
+    let cluster = RealCluster::up(&Options::default());
+    let [_, new] = restore_beside_absent_partner(&cluster);
+
+    cluster.start(&[1, 3]);
+    assert_eq!(sums(&cluster, 2), new);
+    until_repaired(&cluster);
+    assert_eq!(sums(&cluster, 3), new);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_image_serves_after_an_accepted_loss() {
+    let cluster = RealCluster::up(&Options::default());
+    let [old, _] = restore_beside_absent_partner(&cluster);
+
+    let remove = ["node", "remove", "n1", "--accept-loss", "--yes"];
+    refused(&cluster, 2, &remove[..3], "only current copy");
+    pulsar(&cluster, 2, &remove);
+    cluster.wait_status(2, "the repair has ended", SOON, |status| {
+        has_problem(status, "data_lost") && !has_problem(status, "repair_pending")
+    });
+    assert_eq!(sums(&cluster, 2), old);
+    cluster.fsck(2);
+}
+
 /// The second node has no copies, and returns from before the third one's absence. Only the disk of
 /// the first still knows of that time. Returns the checksums of the files, with all nodes down.
 fn forget_an_absence(cluster: &RealCluster) -> String {
