@@ -1,7 +1,7 @@
 //! The daemon's part in comparisons, streams and copies at other sites.
 //!
 //! - `source` compares snapshots and writes streams.
-//! - `restore` returns files to a snapshot.
+//! - `restore` returns files to a snapshot. `present` captures the present for both.
 //! - `target` keeps the snapshots of a directory that receives streams.
 //! - `role` admits the receiver of a replica, and promotes it.
 //! - `orders` adds replications, after `trial` has judged the target. `replicas` has their
@@ -19,6 +19,7 @@ mod changes;
 mod link;
 mod orders;
 mod pace;
+mod present;
 mod preview;
 mod replicas;
 mod restore;
@@ -33,7 +34,7 @@ pub use link::{Address, RECEIVER};
 
 use crate::commands::Commands;
 use crate::control::transfer::{Order, Wish};
-use cluster::config::{Expiry, Level, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
+use cluster::config::{Expiry, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
 use fs::FileSystem;
 use fs::transfer::Request;
 use fs::transfer::step::Header;
@@ -130,30 +131,6 @@ impl Opened {
         );
         self.take_until(name, origin, uuid, expires.then_some(Expiry::AfterNext))
             .await
-    }
-
-    /// Takes the snapshot that precedes a restore. It covers only `paths`, if there are any and
-    /// they can have a snapshot of their own.
-    async fn save_present(&self, paths: &[String], keeps_forever: bool) -> Outcome<Snapshot> {
-        let now_s = self.node.checked_date_s().await;
-        let name = format!("before-restore-{}", name_at(now_s));
-        let expiry = if keeps_forever {
-            (self.node.config().level >= Level::MACHINES).then_some(Expiry::Never)
-        } else {
-            Some(self.node.usual_expiry())
-        };
-
-        let quiet = &mut |_: &str, _, _| {};
-        if !paths.is_empty()
-            && let Ok(scope) = self.node.prepare_scope(&self.name, paths, quiet).await?
-        {
-            let take = |free| {
-                self.node
-                    .take_scoped(scope.clone(), free, Origin::Manual, expiry)
-            };
-            return self.under_free_name(&name, take).await;
-        }
-        self.take_until(&name, Origin::Manual, None, expiry).await
     }
 
     /// Takes a snapshot of the whole file system with this end.

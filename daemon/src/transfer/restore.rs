@@ -8,10 +8,10 @@
 
 mod users;
 
-use super::source::Side;
+use super::present::Lifetime;
 use super::{Meter, Opened};
 use crate::control::transfer::RestoreOrder;
-use cluster::config::{Level, RestoreEnd, Snapshot, Work, is_within};
+use cluster::config::{Level, RestoreEnd, Snapshot, Work};
 use fs::FsError;
 use fs::restore::{Means, Plan};
 use node::failure::{Context, Failure, Outcome, bail};
@@ -181,35 +181,32 @@ impl Opened {
         meter: &Meter,
     ) -> Outcome<RestoreReport> {
         let path = order.scope.path();
-        meter.set("taking a snapshot", 0, 0);
         let mut saves = order.saves && !order.only_plans;
-        let present = if saves {
-            // The neighbours of a scoped snapshot must not pay for its restore either.
-            let mut paths = snapshot.scope.paths();
-            paths.retain(|dir| is_within(&path.0, dir.as_bytes()));
-            let saved = self.save_present(&paths, order.keeps_forever).await?;
-            Side(self.clone(), saved)
-        } else {
-            self.side(None).await?
+        let lifetime = match (saves, order.keeps_forever) {
+            (false, _) => Lifetime::Passing,
+            (true, false) => Lifetime::Usual,
+            (true, true) => Lifetime::Forever,
         };
+        let paths = [path.clone()];
+        let present = self.capture_present(&paths, lifetime, meter).await?;
 
-        // A missing directory has nothing to save, and a whole snapshot would cost all others.
-        if saves && !snapshot.scope.is_whole() && present.1.scope.is_whole() {
-            saves = !matches!(self.kind(Some(&present.1), &path).await, Ok(None));
+        // A missing directory has nothing to save, and a wider snapshot would cost all others.
+        if saves && is_wider(&present.snapshot, &snapshot) {
+            saves = !matches!(self.kind(Some(&present.snapshot), &path).await, Ok(None));
         }
 
         let mut plan = self
-            .plan_restore(order, (&snapshot, &present.1), meter)
+            .plan_restore(order, (&snapshot, &present.snapshot), meter)
             .await;
         if plan.is_ok() && !goes_on() {
             plan = Err(Failure::new("the client has gone"));
         }
         if plan.is_err() || !saves {
-            self.delete([&present.1].into_iter()).await?;
+            self.delete([&present.snapshot].into_iter()).await?;
         }
 
         let plan = plan?;
-        let saved = saves.then(|| present.1.title.name.clone());
+        let saved = saves.then(|| present.snapshot.title.name.clone());
         let fs::restore::Counts {
             added,
             modified,
@@ -229,7 +226,7 @@ impl Opened {
             return Ok(report);
         };
         if saves {
-            guard.keep_saved(present.1.number).await?;
+            guard.keep_saved(present.snapshot.number).await?;
         }
 
         guard.outcome = RestoreEnd::Interrupted;
@@ -269,6 +266,16 @@ impl Opened {
             ..report
         })
     }
+}
+
+/// Whether the snapshot of the present covers a directory that the restored one does not.
+fn is_wider(present: &Snapshot, restored: &Snapshot) -> bool {
+    let mut dirs = present.scope.paths();
+    if present.scope.is_whole() {
+        dirs.push("/".into());
+    }
+    let is_covered = |dir: &String| restored.scope.has_path(dir.as_bytes());
+    !dirs.iter().all(is_covered)
 }
 
 /// The failure of a restore that has begun. `saved` is the snapshot of the state before it.

@@ -608,11 +608,10 @@ impl Runner<'_> {
             is_thorough: true,
             mends: false,
         };
-        let side = self
-            .fs
-            .side(common.as_ref().map(|common| common.title.name.as_str()))
-            .await?;
-        self.compare(&mut course, (&side.1, common.is_some()), how, Lacks::new())
+        let is_common = common.is_some();
+        let dirs = [self.options.dir.clone()];
+        let side = self.fs.side(common, &dirs, self.meter).await?;
+        self.compare(&mut course, (&side.snapshot, is_common), how, Lacks::new())
             .await
             .map(|()| course.report.flaws)
     }

@@ -8,10 +8,10 @@ use fs::transfer::step::Header;
 use fs::transfer::{Difference, Request, Scope};
 use fs::{FileKind, FsError};
 use node::failure::{Cause, Context, Failure, Outcome, bail};
+use node::normal_paths;
 use node::report::names::show_path;
 use node::report::size::human;
 use node::report::transfer::{Change, DifferenceLine};
-use node::{in_full, normal_paths};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -40,21 +40,16 @@ pub(super) fn version(snapshot: &Snapshot) -> Version {
     }
 }
 
-/// One side of a comparison. A snapshot of the present ends with it.
-pub(super) struct Side(pub(super) Opened, pub(super) Snapshot);
-
-impl Drop for Side {
-    fn drop(&mut self) {
-        if self.1.passing_for().is_some() {
-            let fs = self.0.clone();
-            let snapshot = self.1.clone();
-            self.0.node.spawn(async move {
-                if let Err(error) = fs.delete([&snapshot].into_iter()).await {
-                    tracing::warn!("cannot delete the snapshot of a comparison: {error}");
-                }
-            });
+/// Whether the receiver of a replication compares the present with this snapshot before each run.
+/// Each run takes a whole snapshot anyway, and a scope would make it read all inodes of the copy.
+fn is_base_of_runs(snapshot: &Snapshot) -> bool {
+    matches!(
+        snapshot.title.origin,
+        Origin::Received {
+            is_replica: true,
+            ..
         }
-    }
+    )
 }
 
 fn line(difference: &Difference, scope: &Scope) -> DifferenceLine {
@@ -81,21 +76,6 @@ fn line(difference: &Difference, scope: &Scope) -> DifferenceLine {
 }
 
 impl Opened {
-    pub(super) async fn side(&self, name: Option<&str>) -> Outcome<Side> {
-        let this = self.clone();
-        match name {
-            Some(name) => Ok(Side(this, self.named(name)?)),
-            None => {
-                in_full(async move {
-                    this.take("present", this.passing(), None)
-                        .await
-                        .map(|taken| Side(this, taken))
-                })
-                .await
-            }
-        }
-    }
-
     /// Holds a snapshot until the client closes its end of the socket, or dies.
     pub(super) async fn hold_for_clone(&self, name: &str, mut socket: UnixStream) -> Outcome<()> {
         // An older node would stop at a kind of work that it does not know.
@@ -174,21 +154,27 @@ impl Opened {
         scope: &Scope,
         meter: &Meter,
     ) -> Outcome<Vec<DifferenceLine>> {
-        let from = self.side(from.as_deref()).await?;
-        let to = self.side(to.as_deref()).await?;
+        let find = |name: &Option<String>| name.as_deref().map(|name| self.named(name));
+        let from = find(from).transpose()?;
+        let to = find(to).transpose()?;
+        let named = Vec::from_iter(from.iter().chain(&to));
         let mut holds = Vec::new();
-
-        // Nothing may keep a snapshot of the present beyond the comparison.
-        for side in [&from.1, &to.1]
-            .into_iter()
-            .filter(|side| side.passing_for().is_none())
-        {
-            holds.push(self.hold(side, Work::Diff).await);
+        for snapshot in &named {
+            holds.push(self.hold(snapshot, Work::Diff).await);
         }
 
-        let sides = [&from.1, &to.1];
+        let dirs = self.covered_by_all(&named, scope)?;
+        let paths = if named.iter().any(|own| is_base_of_runs(own)) {
+            vec![Path::default()]
+        } else {
+            dirs.clone().unwrap_or_else(|| vec![scope.path()])
+        };
+        let from = self.side(from, &paths, meter).await?;
+        let to = self.side(to, &paths, meter).await?;
+
+        let sides = [&from.snapshot, &to.snapshot];
         let mut lines = Vec::new();
-        let Some(dirs) = self.covered_by_both(sides, scope)? else {
+        let Some(dirs) = dirs else {
             return self.diff_within(sides, scope, meter).await;
         };
         for dir in dirs {
@@ -197,9 +183,9 @@ impl Opened {
         Ok(lines)
     }
 
-    /// The directories within a scope that two snapshots both cover. `None` if they cover all of
+    /// The directories within a scope that some snapshots all cover. `None` if they cover all of
     /// it.
-    fn covered_by_both(&self, sides: [&Snapshot; 2], scope: &Scope) -> Outcome<Option<Vec<Path>>> {
+    fn covered_by_all(&self, sides: &[&Snapshot], scope: &Scope) -> Outcome<Option<Vec<Path>>> {
         let top = scope.path();
         let is_covered = |path: &[u8]| sides.iter().all(|side| side.scope.has_path(path));
         if is_covered(&top.0) {

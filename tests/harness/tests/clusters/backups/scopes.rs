@@ -134,3 +134,36 @@ test "$(ls $top/.snapshots | xargs)" = 'a b c filled'; pulsar fsck pulsar.volume
 fn snapshots_of_a_volume_spare_its_neighbours() {
     sites::run(1, &format!("{PREAMBLE}{VOLUMES}"));
 }
+
+/// No list shows the hidden snapshots, so the writes of a neighbour must tell.
+const NEIGHBOURS: &str = r#"
+pulsar mkfs small --copies 1 --size 64M; mkdir small; pulsar mount small small; trap 'umount -l small' EXIT
+mkdir -p small/wiki/pages small/db small/plain; pulsar quota set small/wiki
+head -c 8M /dev/urandom >small/db/pages; echo old | tee small/plain/file small/wiki/pages/a >/dev/null
+covers() { list small 'all["snapshots"][-1]["paths"]'; }
+quotas=$(pulsar quota list small | wc -l)
+
+: A whole snapshot is saved within the nearest quota, or else whole.
+pulsar snapshot create small@whole; echo new | tee small/plain/file small/wiki/pages/a
+pulsar snapshot restore small@whole /wiki/pages/a --yes; test "$(covers)" = "['/wiki']"
+pulsar snapshot restore small@whole /plain --yes; test "$(covers)" = '[]'
+grep old small/wiki/pages/a; grep old small/plain/file; test "$(pulsar quota list small | wc -l)" = "$quotas"
+pulsar snapshot delete small $(ls small/.snapshots)
+
+: A neighbour overwrites its file in a full file system.
+pulsar snapshot create small@monday --path /wiki; echo new >small/wiki/pages/a; sync -f small
+for big in 1 2 3; do dd if=/dev/zero of=small/big$big bs=64k conv=fsync || true; done
+(while [ ! -e end ]; do dd if=/dev/urandom of=small/db/pages bs=8k count=1024 conv=notrunc status=none; done) & writer=$!
+for round in 1 2 3; do
+    pulsar snapshot diff small@monday | grep -x 'M /wiki/pages/a'
+    pulsar snapshot restore small@monday /wiki/pages --dry-run | grep -x 'M /wiki/pages/a'
+done
+pulsar snapshot restore small@monday --no-save --yes; grep old small/wiki/pages/a
+touch end; wait $writer
+"#;
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_present_costs_the_neighbours_no_space() {
+    sites::run(1, &format!("{PREAMBLE}{NEIGHBOURS}"));
+}
