@@ -182,6 +182,7 @@ impl Node {
             downtimes: self.downtimes.lock().clone(),
             loss_marks: Some(self.losses.marks()),
             contacts: Some(self.contacts.lock().clone()),
+            runs: self.own_runs(),
             mounts: self.own_mounts(),
             waits: self
                 .sld

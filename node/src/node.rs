@@ -90,6 +90,7 @@ pub struct Node {
     pub(crate) activities: Mutex<Activities>,
     pub(crate) downtimes: Mutex<Vec<Downtime>>,
     pub(crate) contacts: Mutex<Targets>,
+    pub(crate) runs: Mutex<Vec<std::sync::Weak<crate::runs::OwnRun>>>,
     /// The last incarnation of each other node that has announced a restart.
     pub(crate) restarting: Mutex<VecMap<NodeId, cluster::Incarnation>>,
     pub(crate) healer: Healer,

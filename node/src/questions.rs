@@ -279,6 +279,9 @@ pub(crate) struct NodeFacts {
     /// The targets that have answered its daemon. `None` from an older version.
     #[serde(default)]
     pub contacts: Option<crate::contacts::Targets>,
+    /// The runs of replications that its daemon carries out now.
+    #[serde(default)]
+    pub runs: Vec<crate::runs::RunFacts>,
     /// Its own clock, in seconds since 1970. `None` from an older version.
     #[serde(default)]
     pub clock_s: Option<u64>,

@@ -172,6 +172,7 @@ impl Node {
             hardware: Mutex::default(),
             downtimes: Mutex::default(),
             contacts: Mutex::default(),
+            runs: Mutex::default(),
             history: Mutex::default(),
             restarting: Mutex::default(),
             healer: Healer::default(),

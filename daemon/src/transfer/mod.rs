@@ -5,9 +5,10 @@
 //! - `target` keeps the snapshots of a directory that receives streams.
 //! - `role` admits the receiver of a replica, and promotes it.
 //! - `orders` adds replications, after `trial` has judged the target. `replicas` has their
-//!   timetable, and `run` carries out one run.
+//!   timetable, and `run` carries out one run. `watch` shows that run, and ends it if it must.
 //! - `changes` counts the work since a snapshot, and `preview` says what an order would undo.
-//! - `link` starts the receiver, here or through ssh. `pace` limits the rate.
+//! - `link` starts the receiver, here or through ssh. `outlet` writes to it, and `pace` limits
+//!   the rate.
 //!
 //! Invariant: a reader that stalls holds up only its own stream. The sender holds no token of a
 //! file while it waits.
@@ -18,6 +19,7 @@
 mod changes;
 mod link;
 mod orders;
+mod outlet;
 mod pace;
 mod present;
 mod preview;
@@ -28,6 +30,7 @@ mod run;
 mod source;
 mod target;
 mod trial;
+mod watch;
 
 pub use changes::{without_damaged, without_rescued};
 pub use link::{Address, RECEIVER};
@@ -41,7 +44,7 @@ use fs::transfer::step::Header;
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::transfer::TransferReport;
-use node::{Answers, Node, SnapshotHold, name_at};
+use node::{Answers, Node, Pulse, SnapshotHold, name_at};
 use parking_lot::Mutex;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -54,22 +57,43 @@ const TELL_EVERY: Duration = Duration::from_millis(250);
 const SNAPSHOT_TRIES_MAX: u32 = 30;
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(10);
 
-/// The last step of long work.
+/// The progress of long work.
 #[derive(Default)]
-struct Meter(Mutex<(String, u64, u64)>);
+struct Meter {
+    step: Mutex<(String, u64, u64)>,
+    pulse: Arc<Mutex<Pulse>>,
+}
 
 impl Meter {
     fn set(&self, text: &str, done: u64, total: u64) {
-        let mut step = self.0.lock();
+        let mut step = self.step.lock();
+        if step.0 != text || step.1 != done {
+            self.pulse.lock().beat();
+        }
         text.clone_into(&mut step.0);
         step.1 = done;
         step.2 = total;
     }
 
+    /// Notes that the work has made progress, and whether it waits for the target from now on.
+    fn wait_for_target(&self, waits: bool) {
+        let mut pulse = self.pulse.lock();
+        pulse.beat();
+        pulse.waits_for_target = waits;
+    }
+
+    /// Waits for work that depends only on the link and the target.
+    async fn on_target<T>(&self, work: impl Future<Output = T>) -> T {
+        self.wait_for_target(true);
+        let result = work.await;
+        self.wait_for_target(false);
+        result
+    }
+
     async fn tell(&self, answers: &Answers) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(TELL_EVERY).await;
-            let (text, done, total) = self.0.lock().clone();
+            let (text, done, total) = self.step.lock().clone();
             // A slow client may miss steps.
             let _ = answers.try_send(Answer::Progress { text, done, total });
         }

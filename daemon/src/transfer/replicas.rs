@@ -119,7 +119,7 @@ fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica, 
 
 pub(super) async fn status(node: &Node) -> Outcome<Vec<ReplicaStatus>> {
     node.until_member().await?;
-    let unchecked = node.unchecked_targets().await;
+    let (unchecked, runs) = tokio::join!(node.unchecked_targets(), node.runs_under_way());
     let config = node.config();
     let describe =
         |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
@@ -141,6 +141,9 @@ pub(super) async fn status(node: &Node) -> Outcome<Vec<ReplicaStatus>> {
                 )
             };
 
+            let run = runs
+                .iter()
+                .find(|run| run.fs == id && run.target == *target);
             ReplicaStatus {
                 fs: fs.into(),
                 target: target.clone(),
@@ -156,6 +159,7 @@ pub(super) async fn status(node: &Node) -> Outcome<Vec<ReplicaStatus>> {
                 has_gaps: replica.failure.has_gaps,
                 health,
                 options,
+                run: run.map(|run| run.status.clone()),
             }
         };
     Ok(all(&config).map(describe).collect())
@@ -360,7 +364,6 @@ impl Commands {
         meter: &Meter,
     ) -> Outcome<RunSummary> {
         let runner = self.runner(fs, target, trigger, meter)?;
-        let mut views = self.node.cluster().view();
         let before = Health::of(
             &self.node.config(),
             &fs.snapshots(),
@@ -368,15 +371,7 @@ impl Commands {
             &runner.replica,
             &self.node.now(),
         );
-        let removed = views.wait_for(|view| {
-            let snapshots = view.config.snapshots_of(fs.id);
-            !snapshots.replicas.contains_key(target)
-        });
-        let result = tokio::select! {
-            biased;
-            _ = removed => bail!("somebody has removed the replication meanwhile"),
-            result = Box::pin(runner.run()) => result,
-        };
+        let result = runner.watch(Box::pin(runner.run())).await?;
         let (
             run,
             Receipt {
@@ -449,7 +444,8 @@ impl Commands {
     ) -> Outcome<Flaws> {
         let runner = self.runner(fs, target, Trigger::Command, meter)?;
         let _lock = fs.wait_for_task_lock(target, meter).await?;
-        let flaws = runner.verify().await.map_err(|why| {
+        let result = runner.watch(Box::pin(runner.verify())).await?;
+        let flaws = result.map_err(|why| {
             Failure::new(format!("cannot compare {target} with {}: {why}", fs.name))
         })?;
         fs.record_flaws(target, &flaws).await.map(|_| flaws)

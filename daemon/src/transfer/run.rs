@@ -342,7 +342,8 @@ impl Runner<'_> {
     /// Fails unless the target answers, and has its mount.
     pub(super) async fn fetch_report(&self) -> Outcome<TargetReport> {
         self.meter.set("asking the target", 0, 0);
-        let report = self.accept(self.link.state().await?).await?;
+        let report = self.meter.on_target(self.link.state()).await?;
+        let report = self.accept(report).await?;
         Box::pin(self.fs.record_contact(self.target, &report)).await?;
         Ok(report)
     }
@@ -392,7 +393,7 @@ impl Runner<'_> {
                 lacks: Lacks::new(),
             });
         }
-        self.link.lacks().await
+        self.meter.on_target(self.link.lacks()).await
     }
 
     async fn take_snapshot(&self) -> Outcome<Snapshot> {
@@ -481,16 +482,18 @@ impl Runner<'_> {
         }
 
         let receiver = self.link.receiver(&options);
-        let feed = |input| {
-            self.fs.send(
-                stream,
-                Paced::new(input, self.rate),
-                STALL_TIME_MAX,
-                self.meter,
-            )
+        let feed = |input| async move {
+            let paced = Paced::new(input, self.rate);
+            let sent = self
+                .fs
+                .send(stream, paced, STALL_TIME_MAX, self.meter)
+                .await;
+            self.meter.wait_for_target(true);
+            sent
         };
 
         let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
+        self.meter.wait_for_target(false);
         course.run.bytes += bytes;
         course.run.seconds += began.elapsed().as_secs();
         if !printed.warnings.is_empty() {
@@ -633,10 +636,9 @@ impl Runner<'_> {
         };
 
         if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.trigger) {
-            return self
-                .accept(self.link.drop_partial().await?)
-                .await
-                .map(|report| course.report = report);
+            let report = self.meter.on_target(self.link.drop_partial()).await?;
+            course.report = self.accept(report).await?;
+            return Ok(());
         }
 
         if let Plan::Resume(from, to, position) = self.plan(&course.report)? {

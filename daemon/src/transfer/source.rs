@@ -1,20 +1,20 @@
 //! Compares snapshots, and writes streams.
 
+use super::outlet::Outlet;
 use super::{Meter, Opened};
-use crate::control::transfer::READER_GONE;
 use cluster::config::{Level, Origin, Snapshot, Work, is_within};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::step::Header;
 use fs::transfer::{Difference, Request, Scope};
 use fs::{FileKind, FsError};
-use node::failure::{Cause, Context, Failure, Outcome, bail};
+use node::failure::{Context, Failure, Outcome, bail};
 use node::normal_paths;
 use node::report::names::show_path;
 use node::report::size::human;
 use node::report::transfer::{Change, DifferenceLine};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
@@ -352,11 +352,11 @@ impl Opened {
         })
     }
 
-    /// Writes a stream, and returns its size. The reader may take `patience` for each batch.
+    /// Writes a stream, and returns its size. The reader may take nothing for up to `patience`.
     pub(super) async fn send(
         &self,
         stream: &Stream,
-        mut to: impl AsyncWrite + Unpin,
+        to: impl AsyncWrite + Unpin,
         patience: Duration,
         meter: &Meter,
     ) -> Outcome<u64> {
@@ -381,7 +381,7 @@ impl Opened {
             dir: scope.dir.clone(),
             is_replica,
         };
-        let (sink, mut batches) = mpsc::channel(BATCHES_MAX);
+        let (sink, batches) = mpsc::channel(BATCHES_MAX);
         let written = &AtomicU64::new(0);
         let sending = async move {
             let mut progress = |text: &str, done, total| match written.load(Ordering::Relaxed) {
@@ -414,27 +414,14 @@ impl Opened {
             sent.map_err(|error| self.explain("send", error))
         };
 
-        let writing = async {
-            while let Some(batch) = batches.recv().await {
-                let stalled = |_| {
-                    Failure::new(format!(
-                        "the receiver has taken nothing for {} s",
-                        patience.as_secs()
-                    ))
-                };
-                let write = tokio::time::timeout(patience, to.write_all(&batch))
-                    .await
-                    .map_err(stalled)?;
-                write
-                    .context(|| READER_GONE.into())
-                    .map_err(|gone| Failure {
-                        cause: Some(Cause::ReaderGone),
-                        ..gone
-                    })?;
-                written.fetch_add(batch.len() as u64, Ordering::Relaxed);
-            }
-            Ok(())
+        let outlet = Outlet {
+            to,
+            patience,
+            is_alive: &|| self.node.cluster().lease_valid(),
+            written,
+            meter,
         };
+        let writing = outlet.drain(batches);
         tokio::try_join!(sending, writing).map(|_| written.load(Ordering::Relaxed))
     }
 }

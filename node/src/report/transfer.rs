@@ -298,4 +298,20 @@ pub struct ReplicaStatus {
     /// Whether the target lacks files that it has refused.
     #[serde(default)]
     pub has_gaps: bool,
+    /// The run or the comparison that is under way.
+    #[serde(default)]
+    pub run: Option<RunStatus>,
+}
+
+/// A run or a comparison of a replication that has not ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunStatus {
+    /// The node that carries it out.
+    pub node: String,
+    /// The time since its beginning.
+    pub running_s: u64,
+    /// The time since its last progress, if it stalls.
+    pub stalled_s: Option<u64>,
+    /// Whether it waits for the link or the target, and not for the source.
+    pub waits_for_target: bool,
 }

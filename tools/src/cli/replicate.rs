@@ -15,7 +15,7 @@ use node::report::answer::Answer;
 use node::report::replicas::{ReplicaState, RoleStatus, advise_on_silence, explain_promotion};
 use node::report::size::{Size, duration, human};
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{ReplicaStatus, TransferReport};
+use node::report::transfer::{ReplicaStatus, RunStatus, TransferReport};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The last second that has a date with four digits.
@@ -298,6 +298,24 @@ fn describe_options(
     options.reduce(|all, option| format!("{all} {option}"))
 }
 
+fn describe_run(run: &RunStatus) -> String {
+    let RunStatus { node, .. } = run;
+    let began = format!("a run on {node} began {} ago", duration(run.running_s));
+    let Some(stalled_s) = run.stalled_s else {
+        return began;
+    };
+
+    let awaited = if run.waits_for_target {
+        "the link or the target"
+    } else {
+        "the source; see 'pulsar status'"
+    };
+    format!(
+        "{began}, and has stalled for {}: it waits for {awaited}",
+        duration(stalled_s)
+    )
+}
+
 fn line(replica: &ReplicaStatus) -> String {
     let ReplicaStatus {
         fs,
@@ -347,6 +365,7 @@ fn line(replica: &ReplicaStatus) -> String {
     });
     let details = [
         describe_options(&replica.options),
+        replica.run.as_ref().map(describe_run),
         doubt,
         health.lacking(),
         failure,

@@ -11,3 +11,4 @@ mod scopes;
 mod second_site;
 pub(crate) mod sites;
 mod snapshots;
+mod stalls;
