@@ -261,6 +261,7 @@ impl Opened {
         Ok(RestoreReport {
             failed: restored.failed,
             damaged: restored.damaged,
+            old_change_times: restored.old_change_times,
             failures: failures.collect(),
             above_limits,
             ..report

@@ -84,7 +84,7 @@ pub use make::NewNode;
 pub(crate) use reclaim::{attribute_blocks, owned_blocks};
 pub use rename::RenameFlags;
 pub use rescue::LOST_AND_FOUND;
-pub(crate) use revive::Model;
+pub(crate) use revive::{ChangeTime, Model};
 pub use stream::Streams;
 pub(crate) use work::{Locks, Work};
 

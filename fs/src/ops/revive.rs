@@ -2,7 +2,8 @@
 //! and sets all attributes at once.
 //!
 //! A removed inode still has its last parent record. If it gets that name back, the entry takes the
-//! old sequence number. The inode then does not change, so it needs no copy.
+//! old sequence number. Only the change time of the inode then differs, and a full file system can
+//! keep the old one, so that the inode needs no copy.
 //!
 //! Invariant: a removed inode returns after its entry, or without any record. So a crash puts
 //! nothing into `lost+found`.
@@ -66,6 +67,22 @@ impl Model {
     }
 }
 
+/// The change time of a file that gets its name back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChangeTime {
+    /// It is the present, so that a backup by date finds the file.
+    New,
+    /// It stays if nothing else in the inode changes, because a new one needs space.
+    Old,
+}
+
+/// The result of a new name.
+struct Named {
+    change_time: ChangeTime,
+    /// The inodes that have lost their last name to it.
+    orphans: Vec<Ino>,
+}
+
 /// The way in which an inode comes to a name.
 #[derive(Clone, Copy)]
 struct Naming {
@@ -74,11 +91,12 @@ struct Naming {
     is_removed: bool,
     /// Whether the inode still has `record`, from before its removal.
     has_record: bool,
+    change_time: ChangeTime,
 }
 
 impl Naming {
     /// A removed inode keeps its record if that is for this name, and its number is still free.
-    fn of(inode: &Inode, is_removed: bool, name: &Resolved) -> Naming {
+    fn of(inode: &Inode, is_removed: bool, name: &Resolved, wanted: ChangeTime) -> Naming {
         let is_free = |seq| name.bucket.entries.iter().all(|entry| entry.seq != seq);
         let fits = |old: &Parent| {
             is_removed
@@ -92,7 +110,13 @@ impl Naming {
             hash: name.hash,
             seq: name.counter + 1,
         };
+        let may_keep_time = old.is_some() && !inode.is_directory();
         Naming {
+            change_time: if may_keep_time {
+                wanted
+            } else {
+                ChangeTime::New
+            },
             record: old.unwrap_or(new),
             is_removed,
             has_record: old.is_some(),
@@ -146,6 +170,8 @@ impl Work<'_> {
             let added = parents::add(&mut self.tx, inode, naming.record, &name.name).await?;
             change.after.extend(added.after);
             change.free.extend(added.free);
+        }
+        if naming.change_time == ChangeTime::New {
             inode.ctime = next_timestamp(now, inode.ctime);
         }
         if !inode.is_directory() {
@@ -197,7 +223,8 @@ impl FileSystem {
     }
 
     /// Gives a name to a file, or to a directory that has none. Either may be a removed one. It
-    /// takes the name from `replaced`, which must be no directory.
+    /// takes the name from `replaced`, which must be no directory. Returns the change time that
+    /// the inode has got.
     ///
     /// # Errors
     /// `Exists` if another inode has the name, or the directory has one; `Stale` if the inode is
@@ -208,12 +235,13 @@ impl FileSystem {
         name: &[u8],
         inode: (Ino, u64),
         replaced: Option<(Ino, u64)>,
-    ) -> Result<()> {
-        let orphans = self
-            .again(|| self.try_give_name(dir, name, inode, replaced))
+        change_time: ChangeTime,
+    ) -> Result<ChangeTime> {
+        let named = self
+            .again(|| self.try_give_name(dir, name, inode, replaced, change_time))
             .await?;
-        self.free_later(orphans).await;
-        Ok(())
+        self.free_later(named.orphans).await;
+        Ok(named.change_time)
     }
 
     async fn try_give_name(
@@ -222,7 +250,8 @@ impl FileSystem {
         name: &[u8],
         (ino, generation): (Ino, u64),
         replaced: Option<(Ino, u64)>,
-    ) -> Result<Vec<Ino>> {
+        change_time: ChangeTime,
+    ) -> Result<Named> {
         let mut locks = Locks::new([
             (dir.object(), Mode::Exclusive),
             (ino.object(), Mode::Exclusive),
@@ -240,7 +269,12 @@ impl FileSystem {
             .winner()
             .map(|winner| (winner.ino, winner.generation))
         {
-            Some(winner) if winner == (ino, generation) => return Ok(Vec::new()),
+            Some(winner) if winner == (ino, generation) => {
+                return Ok(Named {
+                    change_time: ChangeTime::New,
+                    orphans: Vec::new(),
+                });
+            }
             Some(winner) if Some(winner) != replaced => return Err(FsError::Exists),
             _ => {}
         }
@@ -254,7 +288,7 @@ impl FileSystem {
             return Err(FsError::Exists);
         }
 
-        let naming = Naming::of(inode, is_removed, &resolved);
+        let naming = Naming::of(inode, is_removed, &resolved, change_time);
         let seq = naming.record.seq;
         let counter = resolved.counter.max(seq);
 
@@ -292,7 +326,10 @@ impl FileSystem {
         let _held = work.commit().await?;
         self.remember_name(ino, entry_block);
         self.forget_nameless(ino);
-        Ok(orphans)
+        Ok(Named {
+            change_time: naming.change_time,
+            orphans,
+        })
     }
 
     /// Gives an inode the attributes of a model. Returns whether that has changed its owner, its

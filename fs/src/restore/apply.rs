@@ -5,10 +5,12 @@
 //! half restored.
 
 use super::contents::{BS, Old, Steps};
-use super::plan::{Above, Extra, Id, Item, MAY_BE_NEEDED, Plan, Way, may_have_changed};
+use super::plan::{Above, Extra, INODE_COST, Id, Item, MAY_BE_NEEDED, Plan, Way, may_have_changed};
 use crate::error::{FsError, Result, present};
 use crate::ops::data::{Allocate, At};
-use crate::ops::{Caller, FileSystem, Flags, Model, NewNode, RenameFlags, load_even_removed};
+use crate::ops::{
+    Caller, ChangeTime, FileSystem, Flags, Model, NewNode, RenameFlags, load_even_removed,
+};
 use crate::quota::crossing::Crossings;
 use crate::snapshot::REQUEST_INODES;
 use crate::store::continuity::Continuity;
@@ -34,6 +36,8 @@ const POINTED_BLOCKS_MAX: u64 = 4096;
 const POINTED_RUNS_MAX: usize = 64;
 /// The number of failures that a result names, besides all files that are damaged.
 const FAILURES_MAX: usize = 100;
+/// The restore counts the free blocks anew after this many names.
+const SPACE_CHECK_ITEMS: usize = if cfg!(test) { 16 } else { 1024 };
 const ROOT: Caller = Caller {
     uid: 0,
     gid: 0,
@@ -53,6 +57,8 @@ pub struct Restored {
     /// The inodes in use whose owners, special bits or flags have changed. All kernels must learn
     /// that.
     pub reowned: Vec<Ino>,
+    /// The number of files that are back with their old change times, for lack of space.
+    pub old_change_times: u64,
 }
 
 struct Restorer<'a> {
@@ -70,6 +76,7 @@ struct Restorer<'a> {
     /// The records whose contents have returned, and the number of their blocks.
     returned: (BTreeMap<Ino, Vec<Record>>, u64),
     crossings: Crossings,
+    change_time: ChangeTime,
     result: Restored,
 }
 
@@ -308,13 +315,24 @@ impl Restorer<'_> {
     async fn give_name(&mut self, dir: Ino, item: &Item, inode: (Ino, u64)) -> Result<()> {
         let fs = self.fs.clone();
         let replaced = item.now.filter(|now| !now.is_directory()).map(Id::key);
-        self.instead(
-            dir,
-            item,
-            false,
-            Box::pin(fs.give_name(dir, &item.name, inode, replaced)),
-        )
-        .await
+        let naming = Box::pin(fs.give_name(dir, &item.name, inode, replaced, self.change_time));
+        let given = self.instead(dir, item, false, naming).await?;
+        self.result.old_change_times += u64::from(given == ChangeTime::Old);
+        Ok(())
+    }
+
+    /// Gives the new change times up if programs have taken their space since the plan. They must
+    /// not use up the last blocks, which the names and the removals need.
+    async fn check_space_for_times(&mut self, next: &[Item]) -> Result<()> {
+        let next = next.iter().take(SPACE_CHECK_ITEMS);
+        let revivals = next.filter(|item| item.way == Way::Revive).count() as u64;
+        if self.change_time == ChangeTime::New
+            && revivals > 0
+            && !self.fs.disk().has_space(revivals * INODE_COST).await?
+        {
+            self.change_time = ChangeTime::Old;
+        }
+        Ok(())
     }
 
     /// Makes a new inode for an item.
@@ -552,6 +570,9 @@ impl Restorer<'_> {
                     next.map(|item| (item.old.ino.object(), Mode::Exclusive)),
                 ));
             }
+            if at.is_multiple_of(SPACE_CHECK_ITEMS) {
+                self.check_space_for_times(&items[at..]).await?;
+            }
             self.restore_item(at).await?;
         }
 
@@ -617,6 +638,7 @@ impl FileSystem {
                 spared,
                 returned,
                 crossings: Crossings::default(),
+                change_time: plan.change_time,
                 result,
             };
 

@@ -9,7 +9,7 @@ use super::Means;
 use super::apply::RETURN_BLOCKS;
 use super::contents::{Old, Steps, total};
 use crate::error::{FsError, Result, present};
-use crate::ops::{Detail, FileSystem, Model, load_even_removed};
+use crate::ops::{ChangeTime, Detail, FileSystem, Model, load_even_removed};
 use crate::planted::{self, Bug};
 use crate::snapshot::{REQUEST_INODES, preloaded};
 use crate::store::inode::{FileKind, Ino, Inode, MENDED};
@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The first change of an inode under a snapshot takes a copy and the root of a history.
-const INODE_COST: u64 = 2;
+pub(super) const INODE_COST: u64 = 2;
 /// The bytes of an entry besides its name.
 const ENTRY_BYTES: u64 = 48;
 /// The number of extents or records in a node of a tree, which may be half empty.
@@ -125,6 +125,8 @@ pub struct Plan {
     pub(super) snapshot: Snapshot,
     pub(super) scope: Scope,
     pub(super) means: Means,
+    /// The change time of the removed files that come back as they were.
+    pub(super) change_time: ChangeTime,
     /// The first one is the top. Each comes after its directory.
     pub(super) items: Vec<Item>,
     /// Each comes after its directory.
@@ -272,6 +274,8 @@ struct Planner<'a> {
     /// Whether any snapshot will need the blocks that the restore overwrites.
     pays_for_overwrites: bool,
     returning: u64,
+    /// The blocks that only the new change times need.
+    blocks_for_times: u64,
     compared: u64,
 }
 
@@ -449,7 +453,10 @@ impl Planner<'_> {
         };
         Ok(match way {
             Way::Stay => differs.then_some((way, cost)),
-            Way::Revive if now.as_ref().is_some_and(keeps_record) => Some((way, cost)),
+            Way::Revive if now.as_ref().is_some_and(keeps_record) => {
+                self.blocks_for_times += INODE_COST.saturating_sub(cost);
+                Some((way, cost))
+            }
             _ => Some((way, cost.max(INODE_COST))),
         })
     }
@@ -681,6 +688,17 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Adds the cost of the new change times, or gives them up if the file system has no room.
+    async fn choose_change_time(&mut self) -> Result<()> {
+        let blocks = self.plan.counts.blocks + self.blocks_for_times;
+        if self.blocks_for_times == 0 || self.live.disk().has_space(blocks).await? {
+            self.plan.counts.blocks = blocks;
+        } else {
+            self.plan.change_time = ChangeTime::Old;
+        }
+        Ok(())
+    }
+
     /// Whether an inode of the present existed at the time of the snapshot. A damaged one may have.
     async fn is_old(&self, ino: Ino) -> Result<bool> {
         let inode = damage(self.now.inode(ino).await)?.ok();
@@ -782,6 +800,7 @@ impl FileSystem {
                 snapshot: snapshot.clone(),
                 scope: scope.clone(),
                 means,
+                change_time: ChangeTime::New,
                 items,
                 extras: Vec::new(),
             };
@@ -798,6 +817,7 @@ impl FileSystem {
                 counted,
                 pays_for_overwrites,
                 returning: 0,
+                blocks_for_times: 0,
                 compared: 0,
             };
 
@@ -822,6 +842,7 @@ impl FileSystem {
             if pays_for_overwrites {
                 planner.plan.counts.blocks += planner.returning.min(2 * RETURN_BLOCKS);
             }
+            planner.choose_change_time().await?;
             self.require_snapshots(&[snapshot.number, present.number])?;
             Ok(planner.plan)
         })

@@ -1,5 +1,6 @@
 //! Tests of restores: random ones, all their crash states, and the space that they need.
 
+mod change_times;
 mod damage;
 
 use super::*;

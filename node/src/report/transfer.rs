@@ -58,6 +58,9 @@ pub struct RestoreReport {
     pub failures: Vec<FlawedFile>,
     /// The accounts that are above their limits afterwards.
     pub above_limits: Vec<super::quotas::QuotaStatus>,
+    /// The files that are back with their old change times, so that a backup by date skips them.
+    #[serde(default)]
+    pub old_change_times: u64,
 }
 
 /// One line of `pulsar snapshot diff`.

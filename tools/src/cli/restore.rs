@@ -310,7 +310,17 @@ impl Site {
                 order,
             },
         )?;
-        expect_answer!(answer, Answer::Transfer(TransferReport::Restored(report)) => Ok(report))
+        let report =
+            expect_answer!(answer, Answer::Transfer(TransferReport::Restored(report)) => report);
+        if report.old_change_times > 0 {
+            tell!(
+                "warning: a full backup is due: {} has no room for new change times, so a backup \
+                 by date skips {} of the restored files",
+                self.fs,
+                report.old_change_times
+            );
+        }
+        Ok(report)
     }
 
     /// Returns all files to a snapshot, except damaged ones. A replication can mend those.
@@ -643,6 +653,7 @@ fn result_as_json(path: &str, snapshot: &str, report: &RestoreReport) -> serde_j
         "failed": report.failed,
         "failures": report.failures,
         "above_limits": report.above_limits,
+        "old_change_times": report.old_change_times,
     })
 }
 

@@ -15,6 +15,7 @@
 
 use super::{blocks_of, check_file};
 use crate::ops::Locks;
+use crate::ops::time::next_timestamp;
 use crate::planted::{self, Bug};
 use crate::store::extent::{self, RESIDUE, Run};
 use crate::store::history::{History, HistoryPlace, Record, mark, marked_for};
@@ -143,6 +144,7 @@ impl FileSystem {
         }
 
         self.changed(&mut tx, &mut inode);
+        inode.ctime = next_timestamp(self.now(), inode.ctime);
         inode.write(&mut tx, &after);
         tx.commit().await.map(|()| refused)
     }
@@ -186,6 +188,7 @@ impl FileSystem {
         });
 
         inode.flags |= RETURNED;
+        inode.ctime = next_timestamp(self.now(), inode.ctime);
         self.changed(&mut tx, &mut inode);
         inode.write(&mut tx, &[]);
         tx.commit().await.map(|()| true)

@@ -93,3 +93,27 @@ fn overwritten_files_return_at_forty_percent() {
     pulsar(&cluster, 1, &["fsck", "small"]);
     sh(&dir.with_file_name(""), "umount small");
 }
+
+/// The file `backup` has the time of the last full backup.
+const BACKUPS: &str = r#"
+pulsar mkfs small --copies 1 --size 64M; mkdir small; pulsar mount small small; trap 'umount -l small' EXIT
+restore() { sleep 0.1; touch backup; sleep 0.1; pulsar snapshot restore small@$1 /$1 --yes 2>said; }
+found() { find small/$1 -type f -cnewer backup | wc -l; }
+mkdir small/few small/many; (cd small/few; seq 15 | xargs touch; echo old >same; touch -d 2020-01-01 same)
+(cd small/many; seq 2000 | xargs touch)
+pulsar snapshot create small@few; pulsar snapshot create small@many
+
+: One file has other contents under its old size and time.
+rm small/few/[0-9]*; echo new 1<>small/few/same; touch -d 2020-01-01 small/few/same
+restore few; test "$(found few)" = 16; test ! -s said
+
+rm -r small/many; sync -f small; free=$(df -k --output=avail small | tail -n1)
+head -c $((free - 6000))K /dev/zero >small/large; sync -f small
+restore many; grep 'a full backup is due.* 2000 ' said; test "$(ls small/many | wc -l)" = 2000
+"#;
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn backups_by_date_find_restored_files() {
+    super::sites::run(1, BACKUPS);
+}
