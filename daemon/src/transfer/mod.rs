@@ -2,6 +2,7 @@
 //!
 //! - `source` compares snapshots and writes streams.
 //! - `restore` returns files to a snapshot. `present` captures the present for both.
+//!   `removed_volume` refuses the restore that would leave half a volume.
 //! - `target` keeps the snapshots of a directory that receives streams.
 //! - `role` admits the receiver of a replica, and promotes it.
 //! - `orders` adds replications, after `trial` has judged the target. `replicas` has their
@@ -23,6 +24,7 @@ mod outlet;
 mod pace;
 mod present;
 mod preview;
+mod removed_volume;
 mod replicas;
 mod restore;
 mod role;

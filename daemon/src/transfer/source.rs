@@ -291,6 +291,8 @@ impl Opened {
             );
         };
 
+        self.refuse_removed_volume(&named, path).await?;
+
         let stays_directory =
             then == FileKind::Directory && self.kind(None, path).await? == Some(then);
         let Some((dir, name)) = path.split().filter(|_| !stays_directory) else {

@@ -120,7 +120,10 @@ pulsar snapshot create pulsar.volumes@filled --path $empty; rm $empty/file
 soon 'pulsar volume list | grep "^empty .* 2.0 MiB$"'; pulsar volume list | grep '^busy .* -$'
 refused 'no snapshot filled has the volume busy' pulsar volume restore busy filled --yes
 refused 'covers only /volumes/empty/data' pulsar volume clone pulsar.volumes@filled:/volumes part
-pulsar volume remove empty --yes; pulsar volume restore empty filled
+pulsar volume remove empty --yes; advice="'pulsar volume restore empty filled'"
+refused "$advice" pulsar snapshot restore pulsar.volumes@filled --yes
+mkdir ${empty%/data}; refused "$advice" pulsar snapshot restore pulsar.volumes@filled $empty/file --yes
+refused "$advice" pulsar snapshot restore pulsar.volumes@filled --yes; pulsar volume restore empty filled
 cmp wanted $empty/file; pulsar volume list | grep '^empty .*10.*exclusive'
 
 : A clone takes a whole snapshot if its source has no quota.
