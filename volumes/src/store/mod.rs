@@ -9,6 +9,7 @@
 //! - A removal or a restore has the only tenancy of its volume.
 //! - No volume gets a tenant, appears or vanishes while the restore of a directory above it runs.
 
+mod changes;
 mod copy;
 mod past;
 pub(crate) mod regroup;
@@ -481,48 +482,6 @@ impl Volumes {
             Err(_) if self.spec(name).is_ok() => Ok(false),
             Err(error) => Err(error).context(what),
         }
-    }
-
-    /// Changes the description of a volume.
-    pub fn update(&self, name: &Name, change: &dyn Fn(&mut Spec)) -> Result<()> {
-        let old = self.spec(name)?;
-        let mut spec = old.clone();
-        change(&mut spec);
-        let top = self.top(name.fs())?;
-        let write = || {
-            let home = top.enter(name.name())?;
-            if spec != old {
-                let new = format!("{NEW}{}", new_id()?);
-                let written = spec
-                    .write(&home.create(&new)?)
-                    .and_then(|()| home.rename(&new, &home, SPEC));
-                if let Err(error) = written {
-                    let _ = home.unlink(&new, AtFlags::empty());
-                    return Err(error);
-                }
-            }
-            home.sync()
-        };
-        write().context(|| format!("cannot write {SPEC} of the volume {name}"))
-    }
-
-    /// Changes the limit of a volume, also while it is in use.
-    pub fn resize(&self, name: &Name, size_bytes: Option<u64>) -> Result<()> {
-        let size_bytes = size_bytes.map(|size| size.max(SIZE_MIN));
-        let dir = self
-            .open(&Handle::Volume(name.clone()))?
-            .dir
-            .ino()
-            .context(|| format!("cannot open {name}"))?;
-        self.daemon.limit(name.fs(), dir, size_bytes)?;
-
-        let noted = self.update(name, &|spec| spec.size_bytes = size_bytes);
-        noted.map_err(|error| {
-            Error::new(
-                error.kind,
-                format!("the new size holds, but repeat the change later: {error}"),
-            )
-        })
     }
 
     /// Asks for a tenancy of an open directory.

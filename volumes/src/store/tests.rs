@@ -746,3 +746,31 @@ fn a_passing_lack_deletes_no_volume() {
     volumes.expire(FS_NAME).unwrap();
     assert_eq!(volumes.removed(FS_NAME).unwrap().len(), 1);
 }
+
+/// The other node gets a moment for its change, while this one has read the old description.
+#[test]
+fn two_changes_of_a_volume_both_stay() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    filled(&volumes, "db");
+    let other = fake.node("n2");
+    let (sender, ended) = std::sync::mpsc::channel();
+    let ended = std::rc::Rc::new(ended);
+    let early = ended.clone();
+    let rival = move || {
+        std::thread::spawn(move || {
+            other.resize(&name("db"), Some(SIZE_MIN)).unwrap();
+            sender.send(()).unwrap();
+        });
+        let _ = early.recv_timeout(Duration::from_millis(300));
+    };
+
+    meet_after(0, rival, || {
+        let change = |spec: &mut Spec| spec.is_exclusive = true;
+        volumes.update(&name("db"), &change).unwrap();
+    });
+    let _ = ended.recv();
+    let spec = volumes.spec(&name("db")).unwrap();
+    assert!(spec.is_exclusive);
+    assert_eq!(spec.size_bytes, Some(SIZE_MIN));
+}
