@@ -480,31 +480,30 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
         return Err(error.into());
     }
 
-    let is_new = volumes.create(name, &spec, from.as_ref())?;
+    // Another command may remove the new volume at once, so no later look may fail this one.
+    if volumes.create(name, &spec, from.as_ref())? {
+        say!("created the volume {name}");
+        return Ok(());
+    }
+
     let size_bytes = volumes.size(&Handle::Volume(name.clone()))?;
     let found = Spec {
         size_bytes,
         ..volumes.spec(name)?
     };
-    let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
 
     // An existing volume need not have today's default.
     let is_exclusive = spec.is_exclusive && (new.exclusive || found.is_exclusive);
     let wanted = Spec {
-        size_bytes,
         is_exclusive,
         ..spec
     };
 
-    match (is_new, found == wanted) {
-        (true, _) => say!("created the volume {name}"),
-        // A script that wants a copy must not continue with other files.
-        (false, true) if from.is_none() => say!("the volume {name} exists already"),
-        (false, _) => {
-            bail!("the volume {name} exists already, and stays as it is; see 'pulsar volume list'")
-        }
+    // A script that wants a copy must not continue with other files.
+    if from.is_some() || found != wanted {
+        bail!("the volume {name} exists already, and stays as it is; see 'pulsar volume list'");
     }
-
+    say!("the volume {name} exists already");
     Ok(())
 }
 
@@ -548,9 +547,13 @@ fn set(volumes: &Volumes, name: &Name, options: &[VolumeOption]) -> Outcome<()> 
         }
     };
     // A running container would keep the options of its start.
-    volumes.alone(name, &mut || volumes.update(name, &change))?;
+    let mut spec = Spec::default();
+    volumes.alone(name, &mut || {
+        volumes.update(name, &change)?;
+        spec = volumes.spec(name)?;
+        Ok(())
+    })?;
 
-    let spec = volumes.spec(name)?;
     say!(
         "the volume {name} has exclusive={} and restart={}",
         spec.is_exclusive,

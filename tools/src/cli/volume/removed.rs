@@ -179,7 +179,11 @@ pub(super) fn undelete(
 
 pub(super) fn say_it_is_back(volumes: &Volumes, name: &Name) -> Outcome<()> {
     say!("the volume {name} is back");
-    let spec = volumes.spec(name)?;
+    let spec = match volumes.spec(name) {
+        // Another command has removed it again.
+        Err(error) if error.kind == volumes::Kind::NotFound => return Ok(()),
+        spec => spec?,
+    };
     if spec.kubernetes.is_some() {
         say_verbatim!("Next:  pulsar kubernetes export --volume {name} | kubectl apply -f -");
         say!(
