@@ -10,8 +10,8 @@
 //! Excludes: choosing the snapshots to delete, and reading the clock (`node`).
 
 use super::{
-    Applied, Attempt, Config, Level, Life, Origin, SNAPSHOTS_MAX, Schedule, ScopedSchedule,
-    Snapshot, SnapshotPoint, SnapshotScope, TimeOfDay, Title,
+    Applied, Attempt, Config, Level, Life, Origin, SNAPSHOTS_MAX, Schedule, ScheduleEdit,
+    ScopedSchedule, Snapshot, SnapshotPoint, SnapshotScope, TimeOfDay, Title,
 };
 use super::{check_name, refuse};
 use crate::ids::FsId;
@@ -132,6 +132,9 @@ pub enum RetentionCommand {
     RemoveScopedSchedule(Vec<String>),
     /// Changes the records of the restores. It needs [`Level::GUARDS`].
     Restore(super::RestoreCommand),
+    /// Like `Schedule` or `SetScopedSchedule`, but refused if the schedule has changed since its
+    /// command has read it. It needs [`Level::GUARDS`].
+    EditSchedule(Box<ScheduleEdit>),
 }
 
 impl Retention {
@@ -357,6 +360,7 @@ impl Config {
                 own.tags
                     .retain(|(number, held_by)| held_by != tag || !numbers.contains(number));
             }
+            RetentionCommand::EditSchedule(edit) => self.edit_schedule(fs, edit)?,
             RetentionCommand::Restore(command) => self.change_restores(fs, command)?,
             RetentionCommand::Work(life, holds) => {
                 own.work.insert(*life, holds.clone());
@@ -372,6 +376,23 @@ impl Config {
             }
         }
         Ok(())
+    }
+
+    fn edit_schedule(&mut self, fs: FsId, edit: &ScheduleEdit) -> Result<(), Applied> {
+        if self.level < Level::GUARDS {
+            return Err(refuse(
+                "not all nodes have reported a version that knows this yet",
+            ));
+        }
+        self.admit_schedule_edit(fs, edit).map_err(refuse)?;
+
+        let new = edit.new.clone();
+        let command = if new.paths.is_empty() {
+            RetentionCommand::Schedule(new.schedule, Some(new.at.unwrap_or_default()))
+        } else {
+            RetentionCommand::SetScopedSchedule(new)
+        };
+        self.apply_retention(fs, &command)
     }
 
     /// Forgets the snapshots that are gone.

@@ -145,6 +145,8 @@ pub enum SiteCommand {
     Place(String, TargetPlace),
     /// Gives a replication to this node. Ignored while its own node belongs to the cluster.
     TakeOver(String, NodeId),
+    /// Like `Replicate`, but refused if the replication has changed since its command has read it.
+    Edit(String, Box<super::ReplicaEdit>),
 }
 
 impl SiteCommand {
@@ -152,6 +154,7 @@ impl SiteCommand {
         match self {
             Self::PromoteAt(_) | Self::Expect(_) | Self::DefaultSchedule(_) => Level::MACHINES,
             Self::Place(..) | Self::TakeOver(..) => Level::REVERTS,
+            Self::Edit(..) => Level::GUARDS,
             _ => Level::HOLDS,
         }
     }
@@ -275,6 +278,11 @@ impl Config {
                     fs,
                     &SnapshotCommand::Replicate(target.clone(), Some(replica.clone())),
                 )?;
+            }
+            SiteCommand::Edit(target, edit) => {
+                self.admit_replica_edit(fs, target, edit).map_err(refuse)?;
+                let orders = Box::new((edit.replica.clone(), edit.options.clone()));
+                self.change_sites(fs, &SiteCommand::Replicate(target.clone(), orders))?;
             }
             SiteCommand::Lacks(target, lacks) if own.replicas.contains_key(target) => {
                 own.sites.lacks.insert(target.clone(), *lacks);

@@ -15,7 +15,10 @@ use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
 use crate::control::transfer::{Start, Wish};
 use crate::settings::Settings;
-use cluster::config::{Level, Origin, Replica, ReplicaOptions, Role, SiteCommand, SnapshotCommand};
+use cluster::config::{
+    Level, Origin, Replica, ReplicaEdit, ReplicaOptions, ReplicaSettings, Role, SiteCommand,
+    SnapshotCommand,
+};
 use fs::transfer::Exclusions;
 use fs::transfer::record::Path;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
@@ -48,6 +51,8 @@ pub(super) struct Draft {
     replica: Replica,
     pub(super) options: ReplicaOptions,
     pub(super) route: Route,
+    /// The replication on which these orders build.
+    seen: Option<ReplicaSettings>,
     /// Whether this node has got earlier orders for the target.
     is_known: bool,
     has_new_interval: bool,
@@ -484,6 +489,9 @@ impl Commands {
         let has_new_interval = old
             .as_ref()
             .is_some_and(|(old, _)| old.every != orders.0.every);
+        let seen = old
+            .as_ref()
+            .map(|(replica, options)| ReplicaSettings::of(replica, options));
         let is_known = old.is_some_and(|old| fs.route(&target, &old).consent(&settings).exists());
         if !is_known {
             require_repeated_commands(wish, &route)?;
@@ -500,6 +508,7 @@ impl Commands {
             replica,
             options,
             route,
+            seen,
             is_known,
             has_new_interval,
             notes,
@@ -516,6 +525,7 @@ impl Commands {
             replica,
             options,
             route,
+            seen,
             is_known,
             has_new_interval,
             mut notes,
@@ -558,7 +568,12 @@ impl Commands {
         route.record_consent(&settings)?;
 
         let every = duration(replica.every);
-        self.store_replica(fs, &target, replica, options).await?;
+        let edit = ReplicaEdit {
+            seen,
+            replica,
+            options,
+        };
+        self.store_replica(fs, &target, edit).await?;
 
         if task_lock.is_some() {
             let trigger = if wish.start == Start::Adopt {
@@ -585,14 +600,20 @@ impl Commands {
     }
 
     /// Puts a replication into the configuration, with the command that all nodes know.
-    async fn store_replica(
-        &self,
-        fs: &Opened,
-        target: &str,
-        replica: Replica,
-        options: ReplicaOptions,
-    ) -> Outcome<()> {
-        if self.node.config().level >= Level::HOLDS {
+    async fn store_replica(&self, fs: &Opened, target: &str, edit: ReplicaEdit) -> Outcome<()> {
+        let config = self.node.config();
+        if config.level >= Level::GUARDS {
+            let command = SiteCommand::Edit(target.to_owned(), Box::new(edit));
+            return self.node.change_sites(fs.id, command).await;
+        }
+
+        // For rc.4: its log cannot compare, so a change from the last moment can still get lost.
+        let admitted = config.admit_replica_edit(fs.id, target, &edit);
+        admitted.map_err(Failure::new)?;
+        let ReplicaEdit {
+            replica, options, ..
+        } = edit;
+        if config.level >= Level::HOLDS {
             let command = SiteCommand::Replicate(target.to_owned(), Box::new((replica, options)));
             self.node.change_sites(fs.id, command).await?;
         } else {
