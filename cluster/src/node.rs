@@ -1,7 +1,7 @@
 //! The cluster as the layers above see it: the view of the current epoch, the node lease, and
 //! changes of the configuration.
 
-use crate::config::{Applied, Command, Config, Life};
+use crate::config::{Applied, Command, Config, Life, Position};
 use crate::gauge::PacketLoss;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::time::Instant;
@@ -122,6 +122,22 @@ pub struct Findings {
     /// them.
     #[serde(skip)]
     pub split: Vec<OtherSide>,
+    /// Why the nodes that this one hears elect no leader. Only the node itself reports that.
+    #[serde(skip)]
+    pub cold_start: Option<ColdStart>,
+}
+
+/// Voters withhold their votes, because an absent node may have a newer state than they know.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ColdStart {
+    /// The voters that wait.
+    pub waiting: Vec<NodeId>,
+    /// The nodes that answer, and are known to have had a later state.
+    pub restored: Vec<NodeId>,
+    /// The nodes that do not answer.
+    pub absent: Vec<NodeId>,
+    /// Whether the voters that answer are a majority.
+    pub has_majority: bool,
 }
 
 /// A peer with another history of the cluster.
@@ -257,6 +273,9 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Says whether this node has a role now.
     fn set_role(&self, _role: Role, _has: bool) {}
+
+    /// Says that a disk of this node has made a write durable.
+    fn note_position(&self, _disk_uuid: [u8; 16], _position: Position) {}
 
     /// This node's findings about its paths and its configuration.
     fn findings(&self) -> Findings {

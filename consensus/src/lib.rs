@@ -38,6 +38,7 @@
 //! `store::MemoryStore` that outlives the node. `raft::bootstrap` fills the store of the first
 //! node. Joining nodes start with an empty one.
 
+mod counts;
 mod history;
 pub mod machine;
 pub mod membership;
@@ -46,6 +47,9 @@ pub mod raft;
 pub mod shell;
 pub mod store;
 pub mod testing;
+
+pub use counts::{Counts, RunNote, SaveCount};
+pub use raft::cold_start::ProceedError;
 
 #[cfg(test)]
 mod tests;

@@ -175,6 +175,8 @@ pub enum Input {
     Restarting(NodeId),
     /// A peer has proved that this node is from the past.
     Restored,
+    /// An administrator says that no absent node has anything newer than the running ones.
+    NothingNewer,
     /// A layer of this node has recovered.
     Finish {
         /// The epoch in which it recovered.
@@ -454,6 +456,7 @@ impl Membership {
                 );
             }
             Input::Restored => self.is_restored = true,
+            Input::NothingNewer => self.is_restored = false,
             Input::Finish { epoch, layer } => self.finish(now, epoch, layer, out),
             Input::Incarnation(incarnation) => {
                 self.incarnation = self.incarnation.max(incarnation);

@@ -16,6 +16,7 @@
 //!
 //! Excludes: which nodes are alive (`membership`).
 
+pub(crate) mod cold_start;
 mod log;
 pub mod lost;
 pub(crate) mod past;
@@ -35,6 +36,7 @@ use cluster::config::{Applied, Command, Config, Level};
 use cluster::ids::{Incarnation, NodeId};
 use cluster::node::Digest;
 use cluster::prng::Prng;
+use cold_start::Age;
 use log::{Log, from_conf_state, from_entry, from_snapshot, hard, to_snapshot};
 use lost::{OnDisks, Report};
 use past::{Comparison, Peers};
@@ -171,6 +173,7 @@ pub struct RaftCore {
     /// backup from which this one comes.
     is_misnamed: bool,
     peers: Peers,
+    age: Age,
     /// The last node that has sent a heartbeat although it is down and cannot be the leader of this
     /// log.
     pub(crate) other_leader: Option<NodeId>,
@@ -186,6 +189,7 @@ enum Saving {
     },
     Commit(u64),
     Compact(u64),
+    Counts,
 }
 
 /// Why a core cannot be restored.
@@ -241,6 +245,7 @@ impl RaftCore {
             lacks_entries: false,
             is_misnamed: false,
             peers: Peers::default(),
+            age: Age::new(config.id, saved.counts.clone()),
             other_leader: None,
             // After a start there is usually no leader. If there is one, the other nodes refuse
             // their votes.
@@ -339,16 +344,19 @@ impl RaftCore {
 
         self.tick_comparisons();
         let raft = &self.raw.raft;
-        let waits = raft.state != StateRole::Leader
+        let is_due = raft.state != StateRole::Leader
             && raft.promotable()
             && !self.awaits_state()
-            && !self.awaits_witness()
             && raft.election_elapsed as u64 + 1 >= self.patience;
-        if waits {
-            self.campaign();
-        } else {
-            self.raw.tick();
+        if is_due && self.may_vote() {
+            return self.campaign();
         }
+
+        // A node takes over a peer's history only while it follows no leader.
+        if is_due && raft.election_elapsed as u64 >= self.timing.election_ticks {
+            self.raw.raft.leader_id = raft::INVALID_ID;
+        }
+        self.raw.tick();
     }
 
     fn campaign(&mut self) {
@@ -544,6 +552,15 @@ impl RaftCore {
 
     /// The next piece of work, if there is any.
     pub fn poll(&mut self) -> Option<Work> {
+        self.note_progress();
+        let mut work = self.raft_work().or_else(|| self.save_counts())?;
+        if let Some(batch) = &mut work.save {
+            self.count_save(batch);
+        }
+        Some(work)
+    }
+
+    fn raft_work(&mut self) -> Option<Work> {
         if !self.outbox.is_empty() || !self.peers.outbox.is_empty() {
             let mut send = std::mem::take(&mut self.peers.outbox);
             let messages = std::mem::take(&mut self.outbox);
@@ -649,8 +666,9 @@ impl RaftCore {
 
     /// The oldest batch that `poll` returned is durable.
     pub fn saved(&mut self) {
+        self.age.counter.saved();
         match self.saving.pop_front() {
-            None => {}
+            None | Some(Saving::Counts) => {}
             Some(Saving::Commit(commit)) => self.durable_commit = self.durable_commit.max(commit),
             Some(Saving::Compact(to)) => self.raw.mut_store().compact(to),
             Some(Saving::Ready {

@@ -7,6 +7,7 @@
 //!
 //! Excludes: the format on disk (`shell::redb_store`), the meaning of the bytes (`machine`).
 
+use crate::counts::Counts;
 use cluster::BoxFuture;
 use cluster::ids::Incarnation;
 use parking_lot::Mutex;
@@ -93,6 +94,8 @@ pub struct Batch {
     pub entries: Vec<LogEntry>,
     /// Replaces the stored value.
     pub hard: Option<Hard>,
+    /// Replaces the stored counts.
+    pub counts: Option<Counts>,
     /// Whether nothing depends on this batch. It may become durable later, with the next batch that
     /// is not lazy.
     pub lazy: bool,
@@ -125,6 +128,7 @@ impl Batch {
         }
         self.entries.extend(next.entries);
         self.hard = next.hard.or(self.hard);
+        self.counts = next.counts.or(self.counts.take());
         self.lazy &= next.lazy;
     }
 }
@@ -139,6 +143,8 @@ pub struct Saved {
     pub incarnation: Incarnation,
     /// Raft's own state.
     pub hard: Hard,
+    /// How often this store and those of the peers have saved. Empty below `Level::GUARDS`.
+    pub counts: Counts,
     /// The newest snapshot.
     pub snapshot: SnapshotData,
     /// Entries after the last compaction, without gaps. They may begin before the snapshot.
@@ -179,11 +185,15 @@ impl Saved {
             compact_to,
             entries,
             hard,
+            counts,
             lazy: _,
         } = batch;
         self.memory = memory.unwrap_or(self.memory);
         self.incarnation = incarnation.unwrap_or(self.incarnation);
         self.hard = hard.unwrap_or(self.hard);
+        if let Some(counts) = counts {
+            self.counts = counts;
+        }
         if let Some(snapshot) = snapshot {
             self.snapshot = snapshot;
         }

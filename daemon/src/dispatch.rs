@@ -129,6 +129,7 @@ impl Commands {
             Request::Locks => Ok(Answer::Locks(node.all_locks().await)),
             Request::Losses => Ok(Answer::Losses(node.all_losses().await)),
             Request::AcknowledgeLosses => say(node.acknowledge_losses().await),
+            Request::Proceed => say(self.proceed().await),
             Request::History { since_s } => Ok(Answer::History(self.history.report(since_s).await)),
             Request::Alerts(order) => {
                 let commands = self.clone();

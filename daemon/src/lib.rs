@@ -21,6 +21,7 @@ pub mod address;
 mod alerts;
 mod charts;
 pub mod clones;
+mod cold_start;
 pub mod commands;
 mod connection_limit;
 pub mod control;

@@ -13,8 +13,9 @@
 //! outdated report splits nothing.
 
 use super::digest;
+use crate::counts::DiskPositions;
 use cluster::VecMap;
-use cluster::config::{Config, Rank, UsedNumbers};
+use cluster::config::{Config, Position, Rank, UsedNumbers};
 use cluster::ids::{Epoch, MirrorId, NodeId};
 use cluster::node::{LostState, Obstacle};
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,7 @@ pub struct OnDisks {
     /// has recorded it.
     pub epoch: Epoch,
     copies: VecMap<[u8; 16], DiskCopy>,
+    pub(crate) positions: DiskPositions,
     /// The numbers that they have used, if the administrator has given their history up.
     pub(crate) given_up: Option<UsedNumbers>,
 }
@@ -55,6 +57,11 @@ impl OnDisks {
             epoch: self.epoch.max(config.epoch),
             ..UsedNumbers::of(&config)
         });
+    }
+
+    /// Adds the last write that a disk has.
+    pub fn note_position(&mut self, uuid: [u8; 16], position: Position) {
+        self.positions.insert(uuid, position);
     }
 
     /// Adds a disk, with the last epoch and the newest mirror that its label names.

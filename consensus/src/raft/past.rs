@@ -8,12 +8,13 @@
 //! - A node from the past keeps its store and its vote, and catches up. So no majority is lost.
 //! - A node that follows no leader takes over a peer's longer history, if that begins with its own.
 //!   It then votes for no shorter log.
-//! - The only voter does not lead while it lacks entries that a member has shown to it.
 //! - Two nodes whose applied entries differ take nothing from each other. The one with more entries
 //!   sees the difference, and tells the other.
 //!
-//! Excludes: the hashes (`history`), and incarnations from the past (`pulses`).
+//! Excludes: the hashes (`history`), incarnations from the past (`pulses`), and when a new process
+//! may vote (`cold_start`).
 
+use super::cold_start::{AgeNews, Testimony};
 use super::log::to_snapshot;
 use super::{RaftCore, RaftWire, decode_machine, node};
 use crate::history::{Mark, Tip};
@@ -29,11 +30,9 @@ use serde::{Deserialize, Serialize};
 /// The field of the crate's message that holds the stamp. Earlier releases skip it.
 const STAMP_FIELD: u32 = 100;
 /// A node without a leader sends its stamp once in so many ticks.
-const ROUND_TICKS: u64 = 5;
+pub(super) const ROUND_TICKS: u64 = 5;
 /// A peer counts as split off for so many ticks after the last proof.
 const SPLIT_TICKS: u64 = 10 * ROUND_TICKS;
-/// After its start, the only voter waits at most so many ticks for its peers' stamps.
-const WITNESS_TICKS: u64 = 10 * ROUND_TICKS;
 
 /// Names the history of a message's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +58,8 @@ pub enum Comparison {
     State(Box<SnapshotData>),
     /// The sender has found that the two histories differ.
     Split(Stamp),
+    /// What the sender knows about the age of each store. It needs `Level::GUARDS`.
+    Testimony(Box<Testimony>),
 }
 
 /// What a node knows of its peers' histories.
@@ -73,9 +74,6 @@ pub(super) struct Peers {
     pub(super) asked: VecSet<NodeId>,
     /// A peer's state, which waits until this node has saved its own.
     offered: Option<SnapshotData>,
-    /// Whether the only voter has taken over a peer's state. It had saved each entry before any
-    /// peer could apply it, so it cannot merely have lagged.
-    proves_restore: bool,
     pub(super) outbox: Vec<(NodeId, RaftWire)>,
 }
 
@@ -140,7 +138,9 @@ impl RaftCore {
     pub(super) fn tick_comparisons(&mut self) {
         let now = self.peers.ticks;
         self.peers.ticks += 1;
-        if !now.is_multiple_of(ROUND_TICKS) {
+        let begins_round = now.is_multiple_of(ROUND_TICKS);
+        self.tick_age(begins_round);
+        if !begins_round {
             return;
         }
 
@@ -181,6 +181,7 @@ impl RaftCore {
             }
             Comparison::State(state) => self.accept_offer(*state),
             Comparison::Split(stamp) => self.note_split(from, &stamp),
+            Comparison::Testimony(testimony) => self.take_testimony(from, *testimony),
         }
     }
 
@@ -191,7 +192,7 @@ impl RaftCore {
         }
     }
 
-    fn read_stamp(&mut self, from: NodeId, stamp: &Stamp) {
+    pub(super) fn read_stamp(&mut self, from: NodeId, stamp: &Stamp) {
         self.peers.applied.insert(from, stamp.tip.last);
         let differs = |tip| self.newest_machine().history.contains(tip) == Some(false);
         if differs(stamp.tip) || stamp.recovered_from.is_some_and(differs) {
@@ -272,7 +273,11 @@ impl RaftCore {
         }
 
         tracing::info!("a peer knows the log up to {}: taking it over", state.index);
-        self.peers.proves_restore |= self.is_only_voter();
+        // The only voter had saved each entry before any peer could apply it, so it cannot merely
+        // have lagged.
+        if self.is_only_voter() {
+            self.age.news = Some(AgeNews::Restored);
+        }
         self.distrusting_log(|core| {
             core.raw.raft.restore(to_snapshot(&state));
         });
@@ -283,44 +288,36 @@ impl RaftCore {
         self.peers.offered.is_some() || self.is_restoring()
     }
 
-    /// Whether the only voter must still compare with a peer. It needs no other vote, so after a
-    /// restore its election would begin a second history.
-    pub(super) fn awaits_witness(&self) -> bool {
-        if !self.is_only_voter() || self.stamp().is_none() {
-            return false;
-        }
+    /// Whether this node lacks entries that a peer with its history has applied.
+    pub(super) fn is_behind(&self) -> bool {
+        self.awaits_state() || self.peers.applied.keys().any(|peer| self.lags(*peer))
+    }
 
-        let me = node(self.raw.raft.id);
-        let may_know_more = |peer: &NodeId| {
-            let applied = self.peers.applied.get(peer);
-            *peer != me && applied.is_none_or(|mark| self.lacks(*mark))
-        };
-        if self.peers.ticks < WITNESS_TICKS {
-            return self.machine.config.up().iter().any(may_know_more);
-        }
-        self.awaited_peer().is_some()
+    fn lags(&self, peer: NodeId) -> bool {
+        let applied = self.peers.applied.get(&peer);
+        !self.is_split_from(peer) && applied.is_some_and(|mark| self.lacks(*mark))
     }
 
     /// A member that has shown a longer history to the only voter, and has not sent its state yet.
-    pub(crate) fn awaited_peer(&self) -> Option<NodeId> {
+    pub(super) fn awaited_peer(&self) -> Option<NodeId> {
         if !self.is_only_voter() || self.has_leader() {
             return None;
         }
-
-        let knows_more = |peer: &NodeId| {
-            let applied = self.peers.applied.get(peer);
-            !self.peers.split.contains_key(peer) && applied.is_some_and(|mark| self.lacks(*mark))
-        };
-        self.machine.config.up().into_iter().find(knows_more)
+        let members = self.machine.config.up();
+        members.into_iter().find(|peer| self.lags(*peer))
     }
 
-    /// Whether a peer has proved since the last call that this node was restored.
-    pub(crate) fn take_proof_of_restore(&mut self) -> bool {
-        std::mem::take(&mut self.peers.proves_restore)
+    pub(super) fn is_split_from(&self, peer: NodeId) -> bool {
+        self.peers.split.contains_key(&peer)
     }
 
-    fn is_only_voter(&self) -> bool {
+    pub(super) fn is_only_voter(&self) -> bool {
         self.raw.raft.prs().is_singleton() && self.raw.raft.promotable()
+    }
+
+    /// The ticks since this process has started.
+    pub(super) fn ticks(&self) -> u64 {
+        self.peers.ticks
     }
 
     /// The crate skips a snapshot if the log has its index and term, unless it has asked for one.
@@ -348,6 +345,10 @@ impl RaftCore {
         }
         if message.term < self.raw.raft.term {
             return self.deliver(message);
+        }
+
+        if self.withholds(from, &message) {
+            return;
         }
 
         let is_behind = stamp.is_some_and(|stamp| self.lacks(stamp.tip.last));
@@ -447,7 +448,7 @@ impl RaftCore {
         log.persisted = log.persisted.min(append.index);
     }
 
-    fn leads_in(&self, term: u64) -> bool {
+    pub(super) fn leads_in(&self, term: u64) -> bool {
         self.raw.raft.state == StateRole::Leader && self.raw.raft.term == term
     }
 
@@ -483,7 +484,7 @@ impl RaftCore {
     }
 
     /// `None` unless the log has some entries in this range, and lacks none.
-    fn entries(&self, after: u64, last: u64) -> Option<Vec<Entry>> {
+    pub(super) fn entries(&self, after: u64, last: u64) -> Option<Vec<Entry>> {
         let log = &self.raw.raft.raft_log;
         if after >= last || last > log.last_index() {
             return None;

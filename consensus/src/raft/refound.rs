@@ -163,6 +163,11 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     }
     skip_numbers(config);
 
+    // The administrator has chosen this state, so no peer may show it as restored.
+    let mut counts = saved.counts.clone();
+    counts.leap(voter(me, saved.memory));
+    let counts = (config.level >= Level::GUARDS).then_some(counts);
+
     let last = saved
         .entries
         .last()
@@ -194,6 +199,7 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         reset_log: true,
         compact_to: Some(index),
         hard: Some(hard),
+        counts,
         ..Batch::default()
     })
 }

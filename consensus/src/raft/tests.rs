@@ -1,5 +1,6 @@
 //! Cores of several nodes joined by a perfect network: elections, crashes, slow disks, snapshots.
 
+mod cold_start;
 mod encoding;
 mod past;
 mod waiting;

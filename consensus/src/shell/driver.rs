@@ -14,26 +14,31 @@
 //!
 //! Excludes: sockets (`transport`), files (`state`).
 
+mod cold_start;
 mod past;
 mod step_back;
 
+use crate::counts::RunNote;
 use crate::machine::{Machine, REQUESTS_MAX, Request};
 use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
 use crate::pulses::Pulses;
+use crate::raft::cold_start::ProceedError;
 use crate::raft::lost::{OnDisks, Report, Verdict, judge};
 use crate::raft::past::{Comparison, Stamp};
 use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
-use cluster::config::{Applied, Command, Config};
+use cluster::config::{Applied, Command, Config, Position};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::member_list::{MemberList, PeerAddr};
 use cluster::node::{
-    Cluster, Findings, Layer, LostState, OtherSide, Predecessor, ProposeError, Role, View,
+    Cluster, ColdStart, Findings, Layer, LostState, OtherSide, Predecessor, ProposeError, Role,
+    View,
 };
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
 use cluster::{BoxFuture, Timing, VecMap, VecSet, watch};
+use cold_start::NoteKeeper;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -73,6 +78,8 @@ pub struct Options {
     pub store: Arc<dyn Store>,
     /// The configuration on the node's disks, in case the store has lost its state.
     pub disks: OnDisks,
+    /// The note that the previous process has left, unless the machine has booted since.
+    pub run_note: Option<RunNote>,
     /// The transport for messages to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The clock that times leases and heartbeats.
@@ -115,6 +122,8 @@ struct Shared {
     /// The index of the last applied entry, with the configuration after it.
     applied: Mutex<Option<(u64, Arc<Config>)>>,
     lost_state: Mutex<Option<LostState>>,
+    cold_start: Mutex<Option<ColdStart>>,
+    note: NoteKeeper,
     /// Another leader, with the first and the last time at which this node has heard it.
     rival: Mutex<Option<(NodeId, Instant, Instant)>>,
     /// The peers with another history.
@@ -154,6 +163,7 @@ enum ToRaft {
     LeaderGone(NodeId),
     HandOver(NodeId),
     NewIncarnation(Incarnation),
+    Proceed(oneshot::Sender<Result<(), ProceedError>>),
 }
 
 /// Starts a node. Must be called within a tokio runtime.
@@ -164,6 +174,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         peers,
         store,
         disks,
+        run_note,
         transport,
         clock,
         seed,
@@ -177,7 +188,11 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         election_ticks: timing.election_ticks,
         heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1),
     };
-    let core = RaftCore::new(me, &saved, raft_timing, seed)?;
+    let mut core = RaftCore::new(me, &saved, raft_timing, seed)?;
+    if let Some(note) = &run_note {
+        core.resume(note.compare(&saved, &disks.positions));
+    }
+
     let config = Arc::new(core.machine().config.clone());
     let membership = Membership::new(me, life, addr, Arc::clone(&config), timing);
     let (raft, inputs) = mpsc::channel(RAFT_QUEUE_MAX);
@@ -200,6 +215,8 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         view: watch::Sender::new(Arc::new(view)),
         applied: Mutex::new(None),
         lost_state: Mutex::new(None),
+        cold_start: Mutex::new(None),
+        note: NoteKeeper::new(run_note, saved.memory, disks.positions.clone()),
         rival: Mutex::new(None),
         split: Mutex::default(),
         stamp: Mutex::new(core.stamp()),
@@ -367,6 +384,10 @@ impl Cluster for ClusterNode {
         self.shared.step(Input::Role(role, has));
     }
 
+    fn note_position(&self, disk_uuid: [u8; 16], position: Position) {
+        self.shared.note.set_position(disk_uuid, position);
+    }
+
     fn finish(&self, epoch: Epoch, layer: Layer) {
         self.shared.step(Input::Finish { epoch, layer });
     }
@@ -386,6 +407,7 @@ impl Cluster for ClusterNode {
             reach,
             digest: applied.and_then(|(index, config)| digest(&config, index)),
             lost_state,
+            cold_start: self.shared.cold_start.lock().clone(),
             rival,
             split: self.shared.split.lock().clone(),
         }
@@ -825,6 +847,7 @@ impl RaftTask {
                 biased;
                 _ = ticks.tick() => {
                     set_period(&mut ticks, self.shared.raft_tick());
+                    self.note_writes();
                     self.core.tick();
                     if voters_wanted(&self.core.machine().config, self.shared.me).is_empty() {
                         self.core.reconcile();
@@ -861,6 +884,7 @@ impl RaftTask {
             .retain(|_, (_, came)| now.since(*came) < self.shared.timing().retry * REPORTS_MISSED);
         self.follow_rival(now);
         *self.shared.split.lock() = self.core.other_sides();
+        *self.shared.cold_start.lock() = self.core.cold_start();
         self.send_pulses();
 
         let lost_state = self.compare_reports();
@@ -986,6 +1010,7 @@ impl RaftTask {
             ToRaft::LeaderGone(node) => self.core.process_gone(node),
             ToRaft::HandOver(heir) => self.core.hand_over(heir),
             ToRaft::NewIncarnation(above) => self.begin_incarnation(above),
+            ToRaft::Proceed(answer) => drop(answer.send(self.core.proceed())),
         }
     }
 
@@ -1049,6 +1074,7 @@ impl RaftTask {
     /// Does all the work that the core has, and starts to save the next batch.
     fn work(&mut self) {
         loop {
+            self.show_age();
             self.shared.show_status(&self.core);
             while let Some(work) = self.core.poll() {
                 *self.shared.stamp.lock() = self.core.stamp();
@@ -1056,6 +1082,7 @@ impl RaftTask {
                 self.perform(work);
             }
 
+            self.shared.note.set_count(self.core.count_to_note());
             let config = Arc::clone(&self.shared.view.borrow().config);
             *self.shared.applied.lock() = Some((self.core.newest_index(), config));
             if self.saving.is_some() {
@@ -1123,10 +1150,7 @@ impl RaftTask {
     }
 
     fn adopt(&mut self) {
-        if self.core.take_proof_of_restore() {
-            self.shared.step(Input::Restored);
-        }
-
+        self.show_age();
         let machine = self.core.newest_machine();
         self.skip_requests(machine.last_request(self.shared.me));
         let config = &machine.config;

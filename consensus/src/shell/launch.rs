@@ -64,6 +64,7 @@ pub async fn launch(
         store,
         peers,
         disks,
+        run_note,
         lock,
     } = state;
     let saved = store.load().map_err(StartError::from)?;
@@ -93,6 +94,7 @@ pub async fn launch(
         peers,
         store: Arc::new(store),
         disks,
+        run_note,
         transport: transport.clone(),
         clock: Arc::new(BootClock::default()),
         seed: u64::from_le_bytes(random()?),

@@ -1,11 +1,12 @@
 //! The store on disk: one `redb` file in the state directory.
 //!
 //! Tables: `log` (index → entry, `postcard`) and `meta` (name → value, `postcard`): `version`,
-//! `memory`, `incarnation`, `hard`, `snapshot`. A batch is one transaction.
+//! `memory`, `incarnation`, `hard`, `counts`, `snapshot`. A batch is one transaction.
 //!
 //! Excludes: the search for damage (`integrity`).
 
 use super::patient_file::{Patience, PatientFile, WriteFailure};
+use crate::counts::Counts;
 use crate::machine::Request;
 use crate::store::{Batch, EntryKind, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
 use cluster::ids::Incarnation;
@@ -157,6 +158,7 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
         compact_to,
         entries,
         hard,
+        counts,
         lazy,
     } = batch;
 
@@ -182,6 +184,9 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
         }
         if let Some(hard) = &hard {
             put("hard", encode(hard)?)?;
+        }
+        if let Some(counts) = &counts {
+            put("counts", encode(counts)?)?;
         }
 
         let mut log = write.open_table(LOG).map_err(failed)?;
@@ -213,6 +218,7 @@ impl Store for RedbStore {
             memory: get("memory")?.map_or(Ok(0), |v| decode(v.value()))?,
             incarnation: get("incarnation")?.map_or(Ok(Incarnation(0)), |v| decode(v.value()))?,
             hard: get("hard")?.map_or(Ok(Hard::default()), |v| decode(v.value()))?,
+            counts: get("counts")?.map_or(Ok(Counts::default()), |v| decode(v.value()))?,
             snapshot: get("snapshot")?
                 .map_or_else(|| Ok(SnapshotData::default()), |v| decode(v.value()))?,
             entries: Vec::new(),

@@ -14,6 +14,7 @@
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, random};
 use super::integrity;
 use super::redb_store::RedbStore;
+use crate::counts::RunNote;
 use crate::raft::bootstrap;
 use crate::raft::lost::OnDisks;
 use crate::raft::refound::{is_outdated, newest, others_vote};
@@ -129,6 +130,8 @@ pub struct StateDir {
     pub peers: VecMap<NodeId, PeerAddr>,
     /// The configuration on the disks, after [`StateDir::check_memory`].
     pub disks: OnDisks,
+    /// The note of the previous daemon, which lies outside this directory.
+    pub run_note: Option<RunNote>,
     /// Keeps other daemons out.
     pub lock: StateLock,
 }
@@ -232,6 +235,7 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
         store,
         peers,
         disks: OnDisks::default(),
+        run_note: None,
         lock,
     })
 }

@@ -189,6 +189,7 @@ impl World {
             me: NodeId(id),
             addr: None,
             disks: self.disks.get(&id).cloned().unwrap_or_default(),
+            run_note: None,
             peers: self
                 .stores
                 .keys()
@@ -927,6 +928,7 @@ async fn a_failing_store_stops_the_node() {
         me: NodeId(1),
         addr: None,
         disks: OnDisks::default(),
+        run_note: None,
         peers: VecMap::new(),
         store: Arc::new(store),
         transport: net.endpoint(NodeId(1), Incarnation(1)),

@@ -69,6 +69,7 @@ impl Commands {
 
         let outside = [
             ProblemCode::CutOff,
+            ProblemCode::ColdStart,
             ProblemCode::StateLost,
             ProblemCode::DaemonStarting,
         ];

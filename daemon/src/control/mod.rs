@@ -305,6 +305,8 @@ pub enum Request {
     Losses,
     /// Acknowledge the losses of all nodes.
     AcknowledgeLosses,
+    /// Let the voters continue that wait for an absent node after a cold start.
+    Proceed,
     /// List the commands and the problems of the past.
     History {
         /// The age of the oldest entry to list; `None` for all.

@@ -192,6 +192,9 @@ pub(crate) async fn open_all(
                     device.disk.newest_mirror(),
                     config,
                 );
+                if let Some(position) = device.disk.position() {
+                    opened.on_disks.note_position(device.uuid, position);
+                }
                 opened.devices.push(device);
             }
             Err(why) => opened.leave_out(name, why),

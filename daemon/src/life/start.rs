@@ -5,6 +5,7 @@ use super::{Daemon, POLL, Signals, log};
 use crate::address::has_address;
 use crate::alerts::Alerts;
 use crate::charts::Charts;
+use crate::cold_start::RunNoteFile;
 use crate::commands::{Commands, Volumes, consent};
 use crate::control::server::Server;
 use crate::disks::backing;
@@ -82,7 +83,7 @@ pub(super) async fn start(
     } = inherited.unwrap_or_default();
 
     // The lock of the state directory keeps a second daemon out.
-    let state =
+    let mut state =
         state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
     if handed.is_empty() {
         tokio::task::block_in_place(|| release_predecessor(&settings));
@@ -111,6 +112,9 @@ pub(super) async fn start(
         opens,
         had_resource_groups: services::has_resource_groups(&locks),
     };
+    let note_file = RunNoteFile::of(&settings, &state.identity)
+        .context(|| "cannot read the id of this boot in /proc".into())?;
+    state.run_note = note_file.load();
     let running = join_cluster(state, &settings, listen, &opened).await?;
     tokio::spawn(log::follow_names(running.cluster.view()));
     let ssds = opened.ssds.clone();
@@ -125,6 +129,7 @@ pub(super) async fn start(
     )
     .await?;
 
+    node.spawn(note_file.keep(running.cluster.clone()));
     keep_up(&node, &settings, &running, ssds.clone());
     let cluster = running.identity.cluster;
     tokio::task::block_in_place(|| crashes::follow(&node, &settings, cluster, has_crashed));

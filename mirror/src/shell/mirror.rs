@@ -31,7 +31,7 @@ use crate::shell::repairs::{bad_sectors, clear, recovery, resync, scrub};
 use crate::shell::server::Server;
 use crate::shell::server::replies::{Question, Replies};
 use crate::shell::tasks::Tasks;
-use cluster::config::{Level, MemberState};
+use cluster::config::{Level, MemberState, Position};
 use cluster::ids::hex;
 use cluster::{
     BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, MirrorId, NodeId, Peer,
@@ -105,6 +105,12 @@ impl OpenDisk {
         self.core
             .as_ref()
             .map_or(MirrorId(0), |core| core.label().newest)
+    }
+
+    /// The last write that the disk has. `None` if the disk could not be opened.
+    pub fn position(&self) -> Option<Position> {
+        let core = self.core.as_ref().ok()?;
+        Some(core.timeline().last().unwrap_or_default())
     }
 
     /// Opens a disk of a cluster. Damage is not an error here: the mirror layer reports it when it

@@ -374,6 +374,7 @@ impl Server {
         let may_pace =
             incoming.head.mode == WriteMode::Normal && state.view.config.level >= Level::MACHINES;
         let heard = Arc::clone(&self.heard);
+        let cluster = Arc::clone(&self.cluster);
         let written = Arc::downgrade(&disk);
         let service = disk.governor.begin_write();
         let done = Box::new(move |outcome| {
@@ -383,6 +384,7 @@ impl Server {
                 && let Some(position) = disk.with(|core| core.timeline().last())
             {
                 heard.lock().note(id, position);
+                cluster.note_position(disk.with(|core| core.label().uuid), position);
             }
             respond(match outcome {
                 Outcome::Written => written

@@ -741,11 +741,8 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     }
 
     if !status.current {
-        let lost_state = facts
-            .findings
-            .get(&view.me)
-            .and_then(|own| own.lost_state.as_ref());
-        outside::describe(status, facts.is_starting, lost_state);
+        let findings = facts.findings.get(&view.me);
+        outside::describe(status, config, facts.is_starting, findings);
         if facts.save_failures.contains_key(&view.me) {
             outside::blame_system_disk(status);
         }

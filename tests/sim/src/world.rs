@@ -134,6 +134,8 @@ pub(super) struct Machine {
     member_list: MemberList,
     /// What the next process learns from its disks.
     on_disks: OnDisks,
+    /// What the last process has left in `/run`.
+    run_note: Option<consensus::RunNote>,
     pub(super) bay: Arc<Bay>,
     clock: LeaseClock,
     pub(super) host: Arc<SimHost>,
@@ -359,6 +361,7 @@ impl World {
                 sickness: n.sickness.subscribe(),
             }),
             disks: std::mem::take(&mut n.on_disks),
+            run_note: n.run_note.clone(),
             transport: super::planted::transport(
                 self.planted,
                 self.net.endpoint(n.id, Incarnation(n.lives)),
@@ -762,6 +765,7 @@ impl World {
         }
         if let Some(process) = process {
             process.cluster.shutdown();
+            self.nodes[node].run_note = process.cluster.run_note();
         }
     }
 
@@ -994,6 +998,7 @@ impl Machine {
             backup: Saved::default(),
             member_list: MemberList::default(),
             on_disks: OnDisks::default(),
+            run_note: None,
             bay,
             clock,
             host,

@@ -44,7 +44,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ("Check and repair", &["scrub", "fsck", "gc"]),
     (
         "Get out of trouble",
-        &["doctor", "recover", "salvage", "debug"],
+        &["doctor", "proceed", "recover", "salvage", "debug"],
     ),
 ];
 

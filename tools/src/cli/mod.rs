@@ -31,6 +31,7 @@ mod mount;
 mod passwords;
 mod preview;
 mod probes;
+mod proceed;
 mod quota;
 mod receive;
 mod recover;
@@ -330,6 +331,9 @@ enum Command {
     Gc(tasks::GcArgs),
     /// Read all copies of all blocks and repair the damaged ones
     Scrub(tasks::ScrubArgs),
+    /// Let a cluster continue that waits after a cold start, because no absent node has anything
+    /// newer
+    Proceed(consent::Consent),
     /// Continue with this node alone after the quorum is lost for good, end a split of the cluster,
     /// or admit a cloned machine. Stop the daemon first
     Recover(recover::RecoverArgs),
@@ -722,6 +726,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Debug(command) => debug::run(&command),
         Command::Doctor(args) => doctor::run(place, &args),
         Command::Salvage(args) => salvage::run(&args),
+        Command::Proceed(consent) => proceed::run(place, consent),
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),
         Command::Start => start::run(place),

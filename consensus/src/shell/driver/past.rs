@@ -69,15 +69,6 @@ impl RaftTask {
 
     /// Why this node waits, if its Raft state is old but not lost.
     pub(super) fn old_state(&self) -> Option<LostState> {
-        if let Some(peer) = self.core.awaited_peer() {
-            let name = &self.core.machine().config.nodes.get(&peer)?.name;
-            return Some(LostState {
-                lost: Vec::new(),
-                obstacle: Obstacle::Silent(vec![name.clone()]),
-                newest: name.clone(),
-            });
-        }
-
         self.core.lacks_entries.then(|| LostState {
             obstacle: Obstacle::OldLog,
             ..LostState::default()
@@ -98,6 +89,9 @@ impl RaftTask {
     pub(super) fn note_sender(&mut self, from: Peer) {
         if self.pulses.note_sender(from) {
             self.send_pulse(from.node);
+            if let Some(greeting) = self.core.greeting() {
+                self.shared.send(from.node, Channel::Raft, &greeting);
+            }
         }
     }
 

@@ -184,6 +184,17 @@ problem_codes! {
         remedy: "Fix the network, or start the other nodes. If they have new addresses, run \
             `pulsar address`. If they are lost for good, stop the daemon and run `pulsar recover`.",
     }
+    ColdStart = "cold_start" {
+        topic: ProblemTopic::Nodes,
+        severity: Severity::Bad,
+        without_quorum: WithoutQuorum::Cause,
+        meaning: "The running nodes cannot rule out that an absent node has newer data, so they \
+            elect no leader, and programs wait. Either too few of the nodes that ran last are back \
+            after a boot, or a node was restored from an image.",
+        remedy: "Start the absent nodes. If you know that none of them has anything newer, run \
+            `pulsar proceed`. [A cold start waits](../operate/recovery.md#a-cold-start-waits) \
+            helps you to decide.",
+    }
     Stalled = "stalled" {
         topic: ProblemTopic::Nodes,
         severity: Severity::Bad,
@@ -694,12 +705,10 @@ problem_codes! {
         without_quorum: WithoutQuorum::Cause,
         meaning: "On some nodes, the cluster's configuration (`raft.redb`) was lost, is damaged or \
             is older than the disks, and there is no quorum to admit them again. Or only this node \
-            has an old file, and the leader's version is too old to update it. Or [a restored \
-            voter waits for its peer](../operate/recovery.md#a-machine-is-restored).",
-        remedy: "If a voter waits for its peer, bring that peer back. If `pulsar status` names \
-            only this node, upgrade the other nodes, or restart the leader. Otherwise start all \
-            nodes. If the problem stays, run `pulsar stop`, `pulsar recover --accept-loss` and \
-            `pulsar start` on the node that `pulsar status` names.",
+            has an old file, and the leader's version is too old to update it.",
+        remedy: "If `pulsar status` names only this node, upgrade the other nodes, or restart the \
+            leader. Otherwise start all nodes. If the problem stays, run `pulsar stop`, `pulsar \
+            recover --accept-loss` and `pulsar start` on the node that `pulsar status` names.",
     }
     ClusterSplit = "cluster_split" {
         topic: ProblemTopic::Losses,

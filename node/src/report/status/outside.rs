@@ -1,10 +1,11 @@
-//! The report of a node outside the majority: it is starting or cut off, or too many nodes have
-//! lost their Raft state.
+//! The report of a node outside the majority: it is starting or cut off, it waits after a cold
+//! start, or too many nodes have lost their Raft state.
 
 use super::{Problem, ProblemCode, Severity, Status, answer, list};
 use crate::report::problem::WithoutQuorum;
 use crate::report::sentence::Sentence;
-use cluster::node::{LostState, Obstacle};
+use cluster::Config;
+use cluster::node::{ColdStart, Findings, LostState, Obstacle};
 
 impl Status {
     /// Why the report is not `current`, as the end of a sentence about the node.
@@ -22,10 +23,26 @@ impl Status {
 }
 
 /// Replaces the three answers, which this node cannot know, and adds the reason as a problem.
-pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&LostState>) {
+pub(super) fn describe(
+    status: &mut Status,
+    config: &Config,
+    is_starting: bool,
+    findings: Option<&Findings>,
+) {
+    let lost = findings.and_then(|own| own.lost_state.as_ref());
+    let wait = findings.and_then(|own| own.cold_start.as_ref());
+    // Without a majority, lost state or a start that has just begun says more.
+    let wait = wait.filter(|wait| wait.has_majority || lost.is_none() && !is_starting);
+
     // The other obstacles also occur for a moment while the nodes start.
     let lost = lost.filter(|lost| !is_starting || lost.obstacle == Obstacle::DisksDiffer);
-    let (state, writes, problem) = if let Some(lost) = lost {
+    let (state, writes, problem) = if let Some(wait) = wait {
+        (
+            "waiting for absent nodes",
+            "no: reads and writes wait, because an absent node may have newer data",
+            cold_start(config, wait),
+        )
+    } else if let Some(lost) = lost {
         (
             "outside a majority",
             "no: reads and writes wait until this node has the cluster's configuration again",
@@ -92,6 +109,33 @@ fn starting(status: &Status) -> Problem {
     Problem::new(ProblemCode::DaemonStarting, what, action)
 }
 
+fn cold_start(config: &Config, wait: &ColdStart) -> Problem {
+    let absent = config.node_names(&wait.absent);
+    let cause = if wait.restored.is_empty() {
+        "too few of the nodes that ran last are back".to_owned()
+    } else {
+        let restored = config.node_names(&wait.restored);
+        format!("the state of {restored} is from the past, as after a restore")
+    };
+    if wait.absent.is_empty() {
+        let what = format!("the cluster waits for the newest state: {cause}");
+        let action = "wait a few seconds; if this stays, run 'pulsar proceed'";
+        return Problem::new(ProblemCode::ColdStart, what, action);
+    }
+
+    let what = format!("the cluster waits for {absent}, which may have newer data: {cause}");
+    let otherwise = match (wait.has_majority, wait.restored.is_empty()) {
+        (true, true) => "if you know that no absent node has anything newer, run 'pulsar proceed'",
+        (true, false) => {
+            "only if no absent node has anything newer, or none will ever return, run 'pulsar \
+             proceed': the cluster then serves what the running nodes have"
+        }
+        (false, _) => "only if they are lost for good, 'pulsar recover' continues from here",
+    };
+    let action = format!("start {absent}, or check the network; {otherwise}");
+    Problem::new(ProblemCode::ColdStart, what, action)
+}
+
 fn state_lost(
     LostState {
         lost,
@@ -113,19 +157,6 @@ fn state_lost(
             "run 'pulsar status' on a node with disks; if all is well there, check the network \
              between the nodes"
                 .into(),
-        ),
-        Obstacle::Silent(_) if lost.is_empty() => (
-            format!(
-                "this node is from the past, as after a restore: {newest} knows a later state, \
-                 but has not sent it"
-            ),
-            Sentence::worded(|wording| {
-                format!(
-                    "bring back {newest}; only if it is lost for good, keep it off, and run \
-                     'pulsar stop' and 'pulsar start' here: that {} all writes since the backup",
-                    wording.pick("gives up", "discards")
-                )
-            }),
         ),
         Obstacle::Silent(nodes) => (
             format!("{cause}, and there is no answer from {}", list(nodes)),
@@ -188,7 +219,8 @@ fn cut_off(status: &Status) -> Problem {
 mod tests {
     use crate::report::status::{Facts, assess};
     use crate::testing::{three, view};
-    use cluster::node::{Findings, LostState, Obstacle};
+    use cluster::NodeId;
+    use cluster::node::{ColdStart, Findings, LostState, Obstacle};
 
     #[test]
     fn an_empty_node_advises_no_recovery() {
@@ -249,14 +281,38 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_voter_names_both_ways() {
-        let problem = super::state_lost(&LostState {
-            lost: Vec::new(),
-            obstacle: Obstacle::Silent(vec!["n2".into()]),
-            newest: "n2".into(),
-        });
-        assert!(problem.action.starts_with("bring back n2"));
-        assert!(problem.action.contains("'pulsar start' here"));
+    fn a_cold_start_names_both_ways() {
+        let mut config = three();
+        config.nodes.get_mut(&NodeId(1)).unwrap().up = false;
+        let problems = |has_majority, is_starting| {
+            let cold_start = Some(ColdStart {
+                waiting: vec![NodeId(1)],
+                restored: vec![NodeId(1)],
+                absent: vec![NodeId(3)],
+                has_majority,
+            });
+            let own = Findings {
+                cold_start,
+                ..Findings::default()
+            };
+            let facts = Facts {
+                findings: [(NodeId(1), own)].into(),
+                is_starting,
+                ..Facts::default()
+            };
+            assess(&view(config.clone()), &facts).problems
+        };
+
+        let [waits] = &problems(true, true)[..] else {
+            panic!("an old configuration gives no other advice");
+        };
+        assert_eq!(waits.code_name(), "cold_start");
+        assert!(waits.what.contains("of n1 is from the past"), "{waits:?}");
+        assert!(waits.action.starts_with("start n3"), "{waits:?}");
+        assert!(waits.action.contains("'pulsar proceed'"), "{waits:?}");
+
+        assert!(problems(false, false)[0].action.contains("pulsar recover"));
+        assert_eq!(problems(false, true)[0].code_name(), "daemon_starting");
     }
 
     #[test]

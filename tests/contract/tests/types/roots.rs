@@ -28,6 +28,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "services::troupes::member::Report",
     "services::troupes::member::Trial",
     // The log of the cluster, and the identity of a node.
+    "consensus::counts::Counts",
     "consensus::history::History",
     "consensus::machine::Machine",
     "consensus::machine::Request",
@@ -36,6 +37,8 @@ pub(crate) const POSTCARD: &[&str] = &[
     "consensus::store::LogEntry",
     "consensus::store::SnapshotData",
     "cluster::config::stored::Config2",
+    // The note that a daemon leaves to its successor.
+    "daemon::cold_start::OwnedNote",
     // The sections that follow the configuration.
     "cluster::Config.background",
     "cluster::Config.classes",
