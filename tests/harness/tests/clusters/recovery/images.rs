@@ -1,6 +1,7 @@
 //! Machines that start from an image of their state and their disk: restored ones and clones.
 
 use crate::common::*;
+use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
@@ -50,7 +51,7 @@ fn split(options: &Options) -> RealCluster {
     write_synced(&cluster.mount(1).join("first"), b"first");
     cluster.kill(&[1, 2]);
     restore(&cluster);
-    cluster.start(&[2, 3]);
+    start_in_the_past(&cluster, &[2, 3]);
     write_synced(&cluster.mount(2).join("second"), b"second");
 
     pulsar(&cluster, 1, &["start"]);

@@ -1,5 +1,6 @@
 //! The ways back after a loss: checks, repairs, rescues, and machines that return from backups.
 
+pub(crate) mod cold_starts;
 pub(crate) mod collector;
 mod hurt_files;
 pub(crate) mod images;

@@ -1,6 +1,7 @@
 //! A machine joins with the disk of a dead node. The tests need root and /dev/fuse.
 
 use crate::common::*;
+use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::images::{restore, with_image};
 use harness::cluster::{Options, Output, RealCluster, sh};
 use std::fs;
@@ -146,7 +147,7 @@ fn a_reinstalled_node_keeps_its_later_writes() {
     sh(&cluster.mount(3), fill);
     cluster.kill(&[2, 3]);
     restore(&cluster);
-    cluster.start(&[1, 2]);
+    start_in_the_past(&cluster, &[1, 2]);
     wait_down(&cluster, 3);
     // This reads all mirrors, so it ends only when the cluster has given up the copies on n3.
     cluster.fsck(1);

@@ -3,6 +3,7 @@
 
 use crate::common::*;
 use crate::failures::blocking::{crash_at_once, pause_at_once, worker};
+use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::pointers::has_problem;
 use crate::recovery::rescue_load::{Changes, RescueLoad, write_version};
 use crate::recovery::rollbacks::{DISK, back_up, restore};
@@ -33,7 +34,7 @@ fn diverge(cluster: &RealCluster) -> RescueLoad {
     cluster.kill(ALL);
     restore(cluster, 3, DISK);
 
-    cluster.start(&[2, 3]);
+    start_in_the_past(cluster, &[2, 3]);
     cluster.start(&[1]);
     cluster.wait_status(3, "the resync stops", SOON, |status| {
         has_problem(status, "copies_diverged")

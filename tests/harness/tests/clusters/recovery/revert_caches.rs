@@ -2,6 +2,7 @@
 
 use crate::backups::quotas::{account, cost, fill};
 use crate::common::*;
+use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::pointers::has_problem;
 use crate::recovery::rollbacks::{back_up, restore};
 use crate::releases::upgrades::{SECOND_CANDIDATE, release, running};
@@ -27,7 +28,7 @@ fn with_three_copies(cluster: RealCluster) -> RealCluster {
 /// Afterwards only n1 has the changes of `later`, and the cluster serves the state before them.
 fn diverge(cluster: &RealCluster, later: impl FnOnce()) {
     restore_n2(cluster, later);
-    cluster.start(&[2, 3]);
+    start_in_the_past(cluster, &[2, 3]);
     cluster.start(&[1]);
     until_diverged(cluster);
 }

@@ -1,6 +1,7 @@
 //! The commands name the costs before a file system reverts, and the reports do so afterwards.
 
 use crate::common::*;
+use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::pointers::has_problem;
 use harness::cluster::{Options, RealCluster, sh};
 use rustix::fs::{FlockOperation, flock};
@@ -23,7 +24,7 @@ fn diverged() -> RealCluster {
     cluster.stop(&[2]);
 
     sh(cluster.dir(), "cp --sparse=always disk.img state/n2");
-    cluster.start(&[2, 3]);
+    start_in_the_past(&cluster, &[2, 3]);
     cluster.start(&[1]);
     cluster.wait_status(2, "two sides", SOON, |status| {
         has_problem(status, "copies_diverged")

@@ -1,6 +1,7 @@
 //! Machines that return from images. A healthy cluster stays in one epoch, so these look current.
 
 use crate::common::*;
+use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::pointers::has_problem;
 use crate::recovery::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh};
@@ -21,7 +22,7 @@ pub(crate) fn restore(cluster: &RealCluster, node: usize, files: &[&str]) {
 }
 
 pub(crate) const DISK: &[&str] = &["disk.img"];
-const MACHINE: &[&str] = &["disk.img", "data/raft.redb"];
+pub(crate) const MACHINE: &[&str] = &["disk.img", "data/raft.redb"];
 
 /// Overwrites ten files and adds ten on each of these nodes. Returns the checksums of all files.
 fn fill(cluster: &RealCluster, nodes: &[usize], text: &str) -> String {
@@ -104,7 +105,7 @@ fn the_only_good_copies_survive_a_resync() {
     restore(&cluster, 2, DISK);
 
     // Neither of these nodes knows of the new files.
-    cluster.start(&[2, 3]);
+    start_in_the_past(&cluster, &[2, 3]);
     assert_ne!(sums(&cluster, 2), written);
     let mut load = RescueLoad::start(&cluster, &[2, 3]);
     cluster.start(&[1]);
@@ -217,7 +218,7 @@ fn a_disk_proves_a_forgotten_time() {
     let cluster = RealCluster::up(&Options::default());
     let written = forget_an_absence(&cluster);
 
-    cluster.start(&[2, 3]);
+    start_in_the_past(&cluster, &[2, 3]);
     assert_ne!(sums(&cluster, 3), written);
     cluster.start(&[1]);
     cluster.wait_status(3, "the resync stops", SOON, |status| {
