@@ -54,6 +54,8 @@ pub struct Counts {
     pub(crate) own: SaveCount,
     /// The highest count of each store that this node has heard of, also of its own.
     pub(crate) heard: VecMap<StoreId, SaveCount>,
+    /// Whether this node was restored, and no recovery has dealt with its disks yet.
+    pub(crate) doubts_disks: bool,
 }
 
 impl Counts {
@@ -159,7 +161,7 @@ impl Counter {
     pub(crate) fn public(&self) -> Counts {
         Counts {
             own: self.durable,
-            heard: self.counts.heard.clone(),
+            ..self.counts.clone()
         }
     }
 
@@ -185,8 +187,20 @@ impl Counter {
         self.is_unsaved = true;
         if is_own {
             // The proof must outlive a reboot, because the peer that has it may not return.
+            self.counts.doubts_disks = true;
             self.next_save = 0;
         }
+    }
+
+    /// See [`Counts::doubts_disks`].
+    pub(crate) fn doubts_disks(&self) -> bool {
+        self.counts.doubts_disks
+    }
+
+    pub(crate) fn trust_disks(&mut self) {
+        self.counts.doubts_disks = false;
+        self.is_unsaved = true;
+        self.next_save = 0;
     }
 
     /// Forgets the stores of nodes that have left the cluster.

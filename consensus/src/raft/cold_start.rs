@@ -124,7 +124,7 @@ impl Age {
     pub(super) fn new(me: StoreId, counts: Counts) -> Age {
         let counter = Counter::new(me, counts);
         Age {
-            news: counter.is_restored().then_some(AgeNews::Restored),
+            news: counter.doubts_disks().then_some(AgeNews::Restored),
             counter,
             continuity: Continuity::Unknown,
             has_caught_up: false,
@@ -570,6 +570,14 @@ impl RaftCore {
     pub(crate) fn note_write(&mut self) {
         self.age.written = Some(self.ticks());
         self.age.counter.note_new_data();
+    }
+
+    /// Notes that the membership does not doubt this node's disks.
+    pub(crate) fn note_trusted_disks(&mut self) {
+        let age = &mut self.age;
+        if age.has_caught_up && age.news.is_none() && age.counter.doubts_disks() {
+            age.counter.trust_disks();
+        }
     }
 
     /// The count for the note to the next process. `None` while that process would have to wait too.

@@ -166,6 +166,7 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     // The administrator has chosen this state, so no peer may show it as restored.
     let mut counts = saved.counts.clone();
     counts.leap(voter(me, saved.memory));
+    counts.doubts_disks = false;
     let counts = (config.level >= Level::GUARDS).then_some(counts);
 
     let last = saved

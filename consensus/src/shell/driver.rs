@@ -847,7 +847,7 @@ impl RaftTask {
                 biased;
                 _ = ticks.tick() => {
                     set_period(&mut ticks, self.shared.raft_tick());
-                    self.note_writes();
+                    self.note_disks();
                     self.core.tick();
                     if voters_wanted(&self.core.machine().config, self.shared.me).is_empty() {
                         self.core.reconcile();

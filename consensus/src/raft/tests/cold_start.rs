@@ -247,6 +247,14 @@ fn a_leader_readmits_an_image() {
     assert!(site.boot(&[3]));
     assert!(site.core(3).count_to_note().is_some());
 
+    // The doubt about its disks lasts until a recovery has ended it.
+    site.boot(&[3]);
+    assert_eq!(site.core(3).take_age_news(), Some(AgeNews::Restored));
+    site.core(3).note_trusted_disks();
+    site.boot(&[]);
+    site.boot(&[3]);
+    assert_eq!(site.core(3).take_age_news(), None);
+
     site.net.cores.remove(&1);
     assert!(site.boot(&[]));
 }

@@ -97,8 +97,11 @@ impl ClusterNode {
 }
 
 impl RaftTask {
-    /// Tells the core whether the disks have taken writes.
-    pub(super) fn note_writes(&mut self) {
+    /// Tells the core whether the disks have taken writes, and whether they are still in doubt.
+    pub(super) fn note_disks(&mut self) {
+        if !self.shared.membership.lock().is_restored() {
+            self.core.note_trusted_disks();
+        }
         if std::mem::take(&mut self.shared.note.progress.lock().has_written) {
             self.core.note_write();
         }
