@@ -323,6 +323,7 @@ impl Config {
         self.settle_rollbacks();
         self.settle_new_copies();
         self.settle_older_copies();
+        self.settle_lapses();
         self.settle_classes();
         self.settle_lost_blocks();
         self.settle_stand_ins();

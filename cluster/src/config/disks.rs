@@ -439,6 +439,7 @@ impl Config {
                 .and_then(|n| self.nodes.get(&n))
                 .map_or(Epoch(0), |n| n.changed)
                 .max(self.resyncs_count_from(*mirror));
+            self.note_absence(*mirror, *disk);
             let Some(info) = self.mirrors.get_mut(mirror) else {
                 continue;
             };

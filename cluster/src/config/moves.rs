@@ -269,6 +269,7 @@ impl Config {
     /// Declares the outdated copy on `disk` to be the current one.
     pub(super) fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
         self.note_revert(mirror, self.epoch.next());
+        self.note_takeover(mirror, disk);
         self.note_suspect(mirror);
         self.note_promotion(mirror, disk);
         let Some(info) = self.mirrors.get_mut(&mirror) else {

@@ -73,9 +73,18 @@ impl Rollback {
         self.recovered > self.lost
     }
 
+    /// The epoch in which the disk has certainly had the state that it went back to.
+    pub(super) fn epoch(&self) -> Epoch {
+        if self.is_late() {
+            self.gap.after.epoch
+        } else {
+            self.gap.after.epoch.max(self.recovered)
+        }
+    }
+
     /// The epoch from which programs work with the disk's older contents. After a late finding,
     /// that epoch has passed, and only the nodes that were away still know the lost writes.
-    fn serves_from(&self, now: Epoch) -> Epoch {
+    pub(super) fn serves_from(&self, now: Epoch) -> Epoch {
         if self.is_late() {
             self.gap.until.min(self.recovered)
         } else {
@@ -331,6 +340,9 @@ impl Config {
         }
 
         for rival in rivals.into_iter().filter(|rival| *rival != best) {
+            // A partner without a finding of its own may have copied the old contents.
+            let shared = in_sync.contains(&rival).then_some(rollback);
+            self.note_rival(mirror, rival, found.get(&rival).or(shared));
             if self.is_ahead(mirror, rival, best, found) {
                 self.rollbacks.held.insert((mirror, rival), HeldCopy::Ahead);
             } else if !self.serves(rival) {
@@ -341,6 +353,11 @@ impl Config {
 
         for (_, rollback) in past {
             self.note_revert(mirror, rollback.serves_from(self.epoch));
+        }
+        match found.get(&best) {
+            Some(own) => self.note_survivor(mirror, best, own),
+            None if in_sync.contains(&best) => self.note_survivor(mirror, best, rollback),
+            None => self.note_takeover(mirror, best),
         }
         self.revert_to(mirror, best);
     }
@@ -441,6 +458,7 @@ impl Config {
 
             if !in_sync.contains(&kept) {
                 self.note_revert(mirror, self.epoch.next());
+                self.note_takeover(mirror, kept);
                 self.revert_to(mirror, kept);
             } else if self.has_unfilled_side(mirror) {
                 is_unfilled = true;

@@ -9,7 +9,7 @@
 //! that a snapshot keeps (`fs`).
 
 use super::{Applied, Config, Level, NAME_BYTES_MAX, refuse};
-use crate::ids::{Epoch, FsId, Incarnation, NodeId};
+use crate::ids::{DiskId, Epoch, FsId, Incarnation, NodeId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -259,6 +259,9 @@ pub struct Snapshots {
     /// The kinds of limits that its quotas have ever had. They have a section of their own.
     #[serde(skip)]
     pub limit_kinds: VecSet<super::LimitKind>,
+    /// The snapshots that reverted mirrors have missed. They have a section of their own.
+    #[serde(skip)]
+    pub lapses: super::Lapses,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.
@@ -295,6 +298,15 @@ pub enum SnapshotCommand {
     ForgetQuotaFile(u64),
     /// Records that the quotas have limits of this kind. It waits for [`Level::GUARDS`].
     NoteLimitKind(super::LimitKind),
+    /// Says how far the copies of some lapses have got. It waits for [`Level::GUARDS`].
+    NarrowLapses {
+        /// The disk of these copies.
+        disk: DiskId,
+        /// The epoch in whose middle they have stopped.
+        stopped_in: Epoch,
+        /// The highest counter that they have from that epoch or an earlier one.
+        counter: u64,
+    },
 }
 
 impl Snapshots {
@@ -550,6 +562,11 @@ impl Config {
             SnapshotCommand::NoteLimitKind(kind) => {
                 own.limit_kinds.insert(*kind);
             }
+            SnapshotCommand::NarrowLapses {
+                disk,
+                stopped_in,
+                counter,
+            } => own.narrow_lapses(*disk, *stopped_in, *counter),
             SnapshotCommand::Schedule(schedule) => {
                 own.schedule = *schedule;
                 own.as_replica.has_default_schedule = false;

@@ -35,6 +35,7 @@ const STAND_INS: u32 = 32;
 const SCOPES: u32 = 33;
 const RESTORES: u32 = 40;
 const LIMIT_KINDS: u32 = 47;
+const LAPSES: u32 = 44;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -155,6 +156,12 @@ impl Config {
             tagged.insert(REPLICAS, postcard::to_allocvec(&replicas)?);
         }
 
+        let mut lapses = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.lapses)));
+        lapses.retain(|(_, own)| **own != super::Lapses::default());
+        if !lapses.is_empty() {
+            tagged.insert(LAPSES, postcard::to_allocvec(&lapses)?);
+        }
+
         let places = self
             .snapshots
             .iter()
@@ -234,6 +241,11 @@ impl Config {
                     LIMIT_KINDS => {
                         for (fs, kinds) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
                             self.snapshots.entry(fs).or_default().limit_kinds = kinds;
+                        }
+                    }
+                    LAPSES => {
+                        for (fs, lapses) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
+                            self.snapshots.entry(fs).or_default().lapses = lapses;
                         }
                     }
                     TARGET_PLACES => {

@@ -110,6 +110,7 @@ impl Config {
     fn hold_if_stale(&mut self, mirror: MirrorId, disk: DiskId) {
         let is_stale = !self.in_sync_disks(mirror).contains(&disk);
         if is_stale && self.rollbacks.is_filled(mirror, disk) {
+            self.note_rival(mirror, disk, None);
             self.outdate(mirror, disk, FIRST_EPOCH);
             self.rollbacks.held.insert((mirror, disk), HeldCopy::Ahead);
             self.note_rolled_back(mirror);

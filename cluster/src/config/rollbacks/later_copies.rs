@@ -30,10 +30,11 @@ impl Config {
             let rollback = found.get(&best);
             rollback.is_some_and(|rollback| rollback.witnesses.contains(rival))
         };
+        let age = |rival: &DiskId| self.age_of(mirror, *rival).unwrap_or_default();
         let mut later = rivals.to_vec();
         later.retain(|rival| *rival != best && !found.contains_key(rival));
-        later.retain(|rival| self.age_of(mirror, *rival) >= first_lacking || is_witness(rival));
-        later.sort_by_key(|rival| (self.age_of(mirror, *rival), self.serves(*rival)));
+        later.retain(|rival| age(rival) >= first_lacking || is_witness(rival));
+        later.sort_by_key(|rival| (age(rival), self.serves(*rival)));
         let Some(latest) = later.pop() else {
             return false;
         };
@@ -64,15 +65,7 @@ impl Config {
         }
         match found.get(&disk) {
             Some(rollback) => rollback.recovered.max(rollback.gap.after.epoch),
-            None => self.age_of(mirror, disk).next(),
+            None => self.age_of(mirror, disk).unwrap_or_default().next(),
         }
-    }
-
-    /// The last epoch in which a stale copy was current.
-    fn age_of(&self, mirror: MirrorId, disk: DiskId) -> Epoch {
-        let mut copies = self.members_of(mirror).iter();
-        let copy = copies.find(|copy| copy.disk == disk);
-        let age = copy.and_then(|copy| self.age_of_older_copy(mirror, copy));
-        age.unwrap_or_default()
     }
 }

@@ -63,6 +63,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::config::Placement.spreads",
     "cluster::config::Pool.reserves",
     "cluster::config::Snapshots.as_replica",
+    "cluster::config::Snapshots.lapses",
     "cluster::config::Snapshots.sites",
     "cluster::config::Snapshots.target_places",
     "cluster::config::Snapshots.tenancies",
