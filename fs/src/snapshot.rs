@@ -7,17 +7,19 @@
 //! Excludes: the snapshot point (`sld`), and how a commit keeps old blocks (`store::keep`).
 
 mod expire;
+mod lapses;
 mod scan;
 mod scope;
 mod space;
 
+pub use lapses::HAS_LAPSED;
 pub(crate) use scan::visit_newer;
 pub use scope::FOREIGN_DIRECTORY;
 pub use space::Held;
 
 use crate::error::FsError;
 use crate::ops::{FileSystem, SnapshotView, load_even_removed};
-use crate::store::history::{History, OldContents, Record, RepairMark};
+use crate::store::history::{History, LATE_COPY, OldContents, Record, RepairMark};
 use crate::store::inode::{Age, Ino, LOST_PAST, place_in};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{Frozen, SnapshotBlocks};
@@ -40,7 +42,7 @@ const VIEWS_MAX: usize = 4;
 type Read<T> = std::result::Result<T, DiskError>;
 
 impl FileSystem {
-    /// Opens a snapshot. After its deletion or a revert, reads fail or return its former contents.
+    /// Opens a snapshot. After its deletion or a revert, reads fail or return its own contents.
     #[must_use]
     pub fn as_of(&self, snapshot: &Snapshot) -> Arc<FileSystem> {
         let revert = self.disk().last_revert();
@@ -110,6 +112,8 @@ pub(crate) async fn preloaded(disk: Arc<dyn Disk>, inodes: &[Ino]) -> Frozen {
 pub(crate) struct AsOf {
     disk: Arc<dyn Disk>,
     snapshot: Snapshot,
+    /// Whether it also shows the blocks that a lapse may have falsified.
+    ignores_lapses: bool,
 }
 
 /// The places in a request of the blocks that have changed since the snapshot, by owner and block.
@@ -119,6 +123,16 @@ impl Frozen {
     /// A disk with the contents of a snapshot.
     pub fn as_of(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
         let blocks = AsOf::new(disk.clone(), snapshot);
+        Frozen::showing(disk, Box::new(blocks))
+    }
+
+    /// Like `as_of`, for the repair of the histories. That must not depend on a lapse, which ends
+    /// if the cluster finds a proof.
+    pub(crate) fn despite_lapses(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
+        let blocks = AsOf {
+            ignores_lapses: true,
+            ..AsOf::new(disk.clone(), snapshot)
+        };
         Frozen::showing(disk, Box::new(blocks))
     }
 }
@@ -148,6 +162,7 @@ impl AsOf {
         AsOf {
             disk,
             snapshot: snapshot.clone(),
+            ignores_lapses: false,
         }
     }
 
@@ -235,7 +250,7 @@ impl AsOf {
         results: &mut [Read<Block>],
     ) -> Read<()> {
         let mut scan = Scan::new(&*self.disk, &mut places, |(_, block, found)| match found {
-            OldContents::Copy(copy) => *copy,
+            OldContents::Copy { place, .. } => *place,
             OldContents::Returned(_) => *block,
         });
         while let Some((&(ino, block, found), read)) = scan.next().await? {
@@ -245,9 +260,10 @@ impl AsOf {
                                 offset,
                                 birth,
                             }| match found {
-                OldContents::Copy(_) => {
+                // A revert can bring back an expired copy of the same block in the same place.
+                OldContents::Copy { first, .. } => {
                     (kind, owner, offset) == (Kind::Kept, ino.0, block.pack())
-                        && birth <= self.snapshot.number.0
+                        && birth & !LATE_COPY == first.0
                 }
                 OldContents::Returned(mark) => (kind, owner, birth) == (Kind::Data, ino.0, mark),
             };
@@ -306,6 +322,21 @@ impl AsOf {
 
     /// Reads blocks for their owners. A block that the snapshot lacks fails by itself.
     pub(crate) fn owned<'a>(
+        &'a self,
+        blocks: &'a [(ObjectId, BlockNo)],
+    ) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {
+        Box::pin(async move {
+            let mut results = self.by_tags(blocks).await?;
+            let is_lapsed = || self.disk.snapshots().lapses.contain(self.snapshot.number);
+            if !self.ignores_lapses && is_lapsed() {
+                Box::pin(self.refuse_lapsed(blocks, &mut results)).await?;
+            }
+            Ok(results)
+        })
+    }
+
+    /// Like `owned`, but trusts each block whose tag fits.
+    fn by_tags<'a>(
         &'a self,
         blocks: &'a [(ObjectId, BlockNo)],
     ) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {

@@ -163,6 +163,11 @@ impl Opened {
             holds.push(self.hold(snapshot, Work::Diff).await);
         }
 
+        for snapshot in &named {
+            let is_whole = self.fs.require_no_lapse(snapshot);
+            is_whole.map_err(|error| self.explain("compare", error))?;
+        }
+
         let dirs = self.covered_by_all(&named, scope)?;
         let paths = if named.iter().any(|own| is_base_of_runs(own)) {
             vec![Path::default()]
@@ -284,6 +289,8 @@ impl Opened {
         let fs = &self.name;
         let named = self.named(snapshot)?;
         self.require_covered(&named, path)?;
+        let is_whole = self.fs.require_no_lapse(&named);
+        is_whole.map_err(|error| self.explain("restore", error))?;
         let Some(then) = self.kind(Some(&named), path).await? else {
             bail!(
                 "{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the \

@@ -7,7 +7,7 @@ use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use crate::snapshot::visit_newer;
 use crate::store::extent::{self, Run};
-use crate::store::history::{History, HistoryPlace, Record};
+use crate::store::history::{History, HistoryPlace, Record, mark};
 use crate::store::inode::{Body, FileKind, Inode, RETURNED};
 use crate::store::transaction::Source;
 use cluster::BLOCK_SIZE;
@@ -123,9 +123,9 @@ impl<'a> Old<'a> {
         Ok(())
     }
 
-    /// Fails unless each block has a copy, or a tag from before the snapshot. A history that has
-    /// lost a block or a record cannot tell that by itself.
-    async fn require_all_blocks(&self, source: Source<'_>, copied: &[Record]) -> Result<()> {
+    /// Fails unless each block has a copy, the mark of a return, or a tag from before the snapshot.
+    /// A history that has lost a block or a record cannot tell that by itself.
+    async fn require_all_blocks(&self, source: Source<'_>, kept: &[Record]) -> Result<()> {
         let disk = source.underlying();
         // The tags must show this node's own changes.
         let own = [FlushTarget::Object(self.inode.object())];
@@ -135,13 +135,24 @@ impl<'a> Old<'a> {
             Err(error) => return Err(error.into()),
         }
 
-        let copied = BTreeSet::from_iter(copied.iter().flat_map(|record| record.blocks.blocks()));
+        let mut copied = BTreeSet::new();
+        let mut marks = BTreeSet::new();
+        for record in kept {
+            let blocks = record.blocks.blocks();
+            if record.place == HistoryPlace::Returned {
+                let mark = mark(self.inode.generation, record.first);
+                marks.extend(blocks.map(|block| (block, mark)));
+            } else {
+                copied.extend(blocks);
+            }
+        }
+
         for run in self.written() {
             let tags = each_dated_tag(disk, run.extent()).await?;
             for (block, dated) in run.extent().blocks().zip(tags) {
                 let is_old = dated.is_some_and(|(tag, counter)| {
                     (tag.kind, tag.owner) == (Kind::Data, self.inode.ino.0)
-                        && counter <= self.counter
+                        && (counter <= self.counter || marks.contains(&(block, tag.birth)))
                 });
                 if !is_old && !copied.contains(&block) {
                     return Err(FsError::corrupt(block, "the snapshot has lost this block"));

@@ -766,6 +766,7 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<Plan>> {
         Box::pin(async move {
             self.require_true_histories()?;
+            self.require_no_lapse(snapshot)?;
             scope.require_in(snapshot)?;
             scope.require_in(present)?;
             let then = self.as_of(snapshot);

@@ -28,6 +28,9 @@ const SLOT_BITS: u32 = 8;
 const RECORD_LEN: usize = 27;
 /// The number of records that one read of the tree returns.
 pub(crate) const PORTION: usize = 256;
+/// Marks the birth of a copy of returned contents. Later snapshots may have seen other contents
+/// although they are older than the copy, so its age proves nothing.
+pub(crate) const LATE_COPY: u32 = 1 << 31;
 
 /// Where snapshots find the blocks of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,8 +86,11 @@ pub(crate) fn marked_for(generation: u64, tag: Tag) -> SnapshotPoint {
 /// Where a snapshot finds the contents of a block that has changed since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OldContents {
-    /// In this copy.
-    Copy(BlockNo),
+    /// In the copy at this place, if its tag names this first snapshot.
+    Copy {
+        place: BlockNo,
+        first: SnapshotPoint,
+    },
     /// In the block itself, if its tag has this [`mark`].
     Returned(u32),
 }
@@ -455,10 +461,10 @@ impl History {
                     {
                         let skipped = block.index - record.blocks.start.index;
                         *found = match record.place {
-                            HistoryPlace::Copy(copy) => Some(OldContents::Copy(BlockNo::new(
-                                copy.mirror,
-                                copy.index + skipped,
-                            ))),
+                            HistoryPlace::Copy(copy) => Some(OldContents::Copy {
+                                place: BlockNo::new(copy.mirror, copy.index + skipped),
+                                first: record.first,
+                            }),
                             HistoryPlace::Returned => found.or(Some(OldContents::Returned(mark(
                                 self.owner.1,
                                 record.first,

@@ -15,7 +15,7 @@
 //!   of a scope also makes all existing snapshots cover it.
 
 use super::btree::{self, Rooted};
-use super::history::{History, HistoryPlace, Record, marked_for};
+use super::history::{History, HistoryPlace, LATE_COPY, Record, marked_for};
 use super::inode::{Age, Ino, Inode, RETURNED, differs_for_snapshots, place_in};
 use super::transaction::{Source, Transaction, extent, read_each};
 use crate::charges::{Payer, Transfer};
@@ -23,7 +23,7 @@ use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use bytes::Bytes;
 use cluster::BlockNo;
-use cluster::config::{InodePlace, SnapshotPoint, Snapshots};
+use cluster::config::{InodePlace, Level, SnapshotPoint, Snapshots};
 use sld::{
     After, Block, Content, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass,
     WriteId, each_dated_tag,
@@ -708,6 +708,8 @@ impl Transaction<'_> {
     ) -> Result<Vec<After>> {
         let ino = plan.inode.ino;
         let mut edges = Vec::new();
+        let has_returned = rest.kind == Kind::Data && !plan.returned.is_empty();
+        let is_late = has_returned && self.disk().level() >= Level::GUARDS;
         let history = plan.history();
         if data.is_empty() {
             return Ok(vec![After::Write(history.add(self, &rest, &[]).await?)]);
@@ -732,7 +734,10 @@ impl Transaction<'_> {
                 ..rest
             };
 
-            let (blocks, tag) = record.owned(ino).ok_or(FsError::Stale)?;
+            let (blocks, mut tag) = record.owned(ino).ok_or(FsError::Stale)?;
+            if is_late {
+                tag.birth |= LATE_COPY;
+            }
             let content = Content::Data(Bytes::from(data[..place.len as usize].concat()));
             let object = ino.object();
             let class = WriteClass::FreshData;

@@ -633,6 +633,8 @@ impl<'a> Pair<'a> {
         to: &Snapshot,
         scope: &'a Scope,
     ) -> Result<Self> {
+        live.require_no_lapse(from)?;
+        live.require_no_lapse(to)?;
         let sides = [
             Side::open(live, from, scope).await?,
             Side::open(live, to, scope).await?,

@@ -41,6 +41,8 @@ pub struct Frozen {
     source: Arc<dyn StoredBlocks>,
     /// If this is set, reads for an owner return the blocks of that snapshot.
     snapshot: Option<Box<dyn SnapshotBlocks>>,
+    /// The snapshots of a stopped cluster, whose lapses the readers must respect.
+    snapshots: Arc<Snapshots>,
     cache: Mutex<LruCache<(ObjectId, BlockNo), Block>>,
     /// The inodes that a listing will read next. They come along with the first of them.
     ahead: Mutex<Vec<(ObjectId, BlockNo)>>,
@@ -53,8 +55,17 @@ impl Frozen {
         Frozen {
             source,
             snapshot: None,
+            snapshots: Arc::default(),
             cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)),
             ahead: Mutex::default(),
+        }
+    }
+
+    /// Like `new`, for a reader of one of these snapshots.
+    pub fn with_snapshots(source: Arc<dyn StoredBlocks>, snapshots: Snapshots) -> Self {
+        Frozen {
+            snapshots: Arc::new(snapshots),
+            ..Frozen::new(source)
         }
     }
 
@@ -319,9 +330,8 @@ impl Disk for Frozen {
         Box::pin(async { Ok(Box::new(NothingToFree) as Box<dyn EarlyLockout>) })
     }
 
-    /// No commit succeeds, so there are none to respect.
     fn snapshots(&self) -> Arc<Snapshots> {
-        Arc::default()
+        self.snapshots.clone()
     }
 
     fn until_revert(&self) -> Option<Arc<dyn Disk>> {

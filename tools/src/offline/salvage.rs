@@ -148,7 +148,10 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             );
         }
         let source = match snapshot_in(id) {
-            Some(snapshot) => Frozen::as_of(Arc::new(Frozen::new(stored)), snapshot),
+            Some(snapshot) => {
+                let all = disks.config.snapshots_of(id).clone();
+                Frozen::as_of(Arc::new(Frozen::with_snapshots(stored, all)), snapshot)
+            }
             None => Frozen::new(stored),
         };
         complete &= salvage_one(&disks, (id, info), source, paths.is_empty(), top, tell).await?;

@@ -16,7 +16,7 @@ use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks, Work, attribute_blocks, load_even_removed};
 use crate::store::btree::{self, Rooted};
 use crate::store::extent::{self, Run};
-use crate::store::history::{History, HistoryPlace, Record, RepairMark, WINDOW};
+use crate::store::history::{History, HistoryPlace, OldContents, Record, RepairMark, WINDOW};
 use crate::store::inode::{FileKind, Ino, RETURNED};
 use crate::store::parents;
 use crate::store::sweep::{Sweep, TAGS_MAX};
@@ -26,7 +26,7 @@ use crate::upkeep::frozen::Frozen;
 use cluster::config::{Snapshot, SnapshotPoint};
 use cluster::{BLOCK_SIZE, BlockNo};
 use lru::LruCache;
-use sld::{After, Disk, DiskError, Extent, Kind, Mode, each_dated_tag};
+use sld::{After, Disk, DiskError, Extent, Kind, Mode, each_dated_tag, each_tag};
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
@@ -128,7 +128,7 @@ impl<'a> Mender<'a> {
 
     /// Follows all pointers of the inode's version in a snapshot. Returns whether it is whole.
     async fn mend_version(&mut self, snapshot: &Snapshot) -> Result<bool> {
-        let view = Frozen::as_of(self.fs.shared_disk(), snapshot);
+        let view = Frozen::despite_lapses(self.fs.shared_disk(), snapshot);
         let view = Source::disk(&view);
         let ino = self.ino;
 
@@ -298,15 +298,21 @@ impl<'a> Mender<'a> {
         let tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(self.fs.disk());
         let inode = load_even_removed(source, ino).await?;
-        let known = match History::of(source, &inode).await? {
+        let mut known = match History::of(source, &inode).await? {
             Some(history) => history.copies(source, &blocks, snapshot.number).await?,
             None => vec![None; blocks.len()],
         };
+        let has_returned = self.confirm_returns(&blocks, &mut known).await?;
         drop(tokens);
+        if has_returned && inode.flags & RETURNED == 0 {
+            self.flag_returns().await?;
+        }
 
-        // Old contents that a restore has returned get a young copy, whose age proves nothing.
+        // Below level 15, no tag tells a late copy from an ordinary one.
+        let is_data = changed.iter().any(|record| record.kind == Kind::Data);
+        let may_be_late = is_data && inode.flags & RETURNED != 0;
         let is_usable = |(first, _): &(SnapshotPoint, BlockNo)| {
-            *first > inode.age.born && (*first == snapshot.number || inode.flags & RETURNED == 0)
+            *first > inode.age.born && (*first == snapshot.number || !may_be_late)
         };
         let mut found = Found::default();
         let mut records = Vec::new();
@@ -337,6 +343,45 @@ impl<'a> Mender<'a> {
             found.has_added = true;
         }
         Ok(found)
+    }
+
+    /// Forgets the returns of a restore that the blocks themselves do not show. Returns whether any
+    /// is left. The blocks must ascend within one run.
+    async fn confirm_returns(
+        &self,
+        blocks: &[BlockNo],
+        known: &mut [Option<OldContents>],
+    ) -> Result<bool> {
+        let is_returned = |place: &Option<_>| matches!(place, Some(OldContents::Returned(_)));
+        let (Some(&start), Some(last)) = (blocks.first(), blocks.last()) else {
+            return Ok(false);
+        };
+        if !known.iter().any(is_returned) {
+            return Ok(false);
+        }
+
+        let len = last.index - start.index + 1;
+        let tags = each_tag(self.fs.disk(), Extent { start, len }).await?;
+        for (block, place) in blocks.iter().zip(&mut *known) {
+            let tag = tags.get((block.index - start.index) as usize);
+            let facts = tag.copied().flatten().map(|tag| (tag.kind, tag.birth));
+            if let Some(OldContents::Returned(mark)) = *place
+                && facts != Some((Kind::Data, mark))
+            {
+                *place = None;
+            }
+        }
+        Ok(known.iter().any(is_returned))
+    }
+
+    /// Gives the inode the flag back without which the next write would destroy returned contents.
+    async fn flag_returns(&self) -> Result<()> {
+        let mut locks = Locks::new([(self.ino.object(), Mode::Exclusive)]);
+        let mut work = self.fs.begin_for(Duty::Bare, &mut locks).await?;
+        let mut inode = load_even_removed(work.tx.source(), self.ino).await?;
+        inode.flags |= RETURNED;
+        inode.write(&mut work.tx, &[]);
+        commit(work, self.is_whole).await
     }
 
     /// Records that some snapshots lack a part of the inode. The record names the history's root,

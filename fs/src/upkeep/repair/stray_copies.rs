@@ -1,13 +1,13 @@
 //! Finds the copies for snapshots whose records a revert has undone.
 //!
 //! The tag of such a *stray copy* still names its inode, its original block and its first snapshot.
-//! Its age tells the last snapshot that it can serve.
+//! Its age tells the last snapshot that it can serve, unless it is a [`LATE_COPY`].
 //!
 //! Excludes: the new records (`snapshots`).
 
 use crate::error::Result;
 use crate::ops::FileSystem;
-use crate::store::history::window_of;
+use crate::store::history::{LATE_COPY, window_of};
 use crate::store::inode::Ino;
 use crate::store::sweep::{Sweep, by_owner};
 use crate::upkeep::check::{Progress, damage};
@@ -23,6 +23,8 @@ struct StrayRun {
     copies: BlockNo,
     /// The counter of the oldest copy. Only snapshots before it have seen the originals' contents.
     counter: u64,
+    /// Whether they serve only their first snapshot, because their age proves nothing.
+    is_late: bool,
 }
 
 /// The stray copies of one inode, by their first original and their first snapshot.
@@ -41,10 +43,11 @@ impl StrayCopies {
     /// Adds a copy. They must come in the order of the disk.
     fn add(&mut self, copy: BlockNo, tag: Tag, counter: u64) {
         let original = BlockNo::unpack(tag.offset);
-        let first = SnapshotPoint(tag.birth);
+        let first = SnapshotPoint(tag.birth & !LATE_COPY);
+        let is_late = tag.birth & LATE_COPY != 0;
         if let Some(key) = self.latest.filter(|(_, latest)| *latest == first)
             && let Some(run) = self.runs.get_mut(&key)
-            && (run.originals.end(), run.counter) == (original, counter)
+            && (run.originals.end(), run.counter, run.is_late) == (original, counter, is_late)
             && window_of(original) == window_of(run.originals.start)
             && copy == BlockNo::new(run.copies.mirror, run.copies.index + run.originals.len)
         {
@@ -60,6 +63,7 @@ impl StrayCopies {
             originals,
             copies: copy,
             counter,
+            is_late,
         };
         self.runs.insert((original, first), run);
         self.latest = Some((original, first));
@@ -75,7 +79,8 @@ impl StrayCopies {
         let keys = (window_of(block), SnapshotPoint(0))..=(block, snapshot);
         let mut found = None;
         for (&(start, first), run) in self.runs.range(keys) {
-            if block < run.originals.end() && first <= snapshot && counter < run.counter {
+            let serves = first == snapshot || first < snapshot && !run.is_late;
+            if block < run.originals.end() && serves && counter < run.counter {
                 let index = run.copies.index + (block.index - start.index);
                 found = found.max(Some((first, BlockNo::new(run.copies.mirror, index))));
             }

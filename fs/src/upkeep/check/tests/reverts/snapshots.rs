@@ -1,6 +1,8 @@
 //! Reverts only some blocks under snapshots. A snapshot must then show its contents or an error,
 //! and the check must name each file with an error.
 
+mod outages;
+
 use super::*;
 use crate::restore::{Means, Plan};
 use crate::snapshot::tests::Scene;
@@ -25,18 +27,28 @@ impl Stale {
     /// Reverts the blocks that `goes_back` picks by their present tags. The snapshots stay, because
     /// the configuration has them.
     fn revert(&self, scene: &Scene, mut goes_back: impl FnMut(Option<Kind>) -> bool) -> Scene {
+        self.revert_blocks(scene, |_, kind| goes_back(kind))
+    }
+
+    fn revert_blocks(
+        &self,
+        scene: &Scene,
+        mut goes_back: impl FnMut(BlockNo, Option<Kind>) -> bool,
+    ) -> Scene {
         let now = Stale::of(scene);
         let mut image = Image::default();
         let mut timeline = now.1.clone();
         for block in BTreeSet::from_iter(self.0.keys().chain(now.0.keys())) {
             let kind = now.0.get(block).map(|(tag, _)| tag.kind);
-            let side = if goes_back(kind) { self } else { &now };
+            let side = if goes_back(*block, kind) { self } else { &now };
             image.extend(side.0.get(block).map(|stored| (*block, stored.clone())));
             let counter = side.1.counters.get(block).copied().unwrap_or(1);
             timeline.counters.insert(*block, counter);
         }
 
-        let disk = MemoryDisk::from_image(&[BLOCKS], image);
+        let mirrors = scene.fs.disk().mirrors().into_iter();
+        let sizes = Vec::from_iter(mirrors.map(|(_, blocks)| blocks));
+        let disk = MemoryDisk::from_image(&sizes, image);
         disk.with_timeline(|own| *own = timeline);
         disk.revert();
         disk.set_awaits_repair(true);
