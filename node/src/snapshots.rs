@@ -28,7 +28,6 @@ use crate::node::{Answers, NEWS_TIME_MAX, Node, find_fs, tell};
 use crate::questions::{SnapshotReply, SnapshotStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
-use crate::report::status::reverted::is_repair_under_way;
 use cluster::config::{
     Attempt, Command, Config, Expiry, Level, Life, MemberState, MirrorInfo, Origin, PoolCommand,
     RetentionCommand, Snapshot, SnapshotCommand, SnapshotPoint, SnapshotScope, Title,
@@ -394,12 +393,10 @@ impl Node {
     async fn try_snapshot(&self, fs: FsId, wanted: &Wanted, start: &Start) -> Outcome<()> {
         let ready = || {
             let view = self.cluster.view().borrow().clone();
-            // The snapshot would keep the damage for good. But that of a count does not last, and
-            // a damaged one is better than none if the repair waits for an administrator.
+            // The snapshot would keep false holes and wrong pointers for good, and nothing would
+            // fail its reads there after the repair. That of a count does not last.
             let is_for_count = matches!(wanted.title.origin, Origin::Count(_));
-            let keeps_failing = self.repair_errors.lock().contains_key(&fs);
-            let awaits_repair =
-                !is_for_count && !keeps_failing && is_repair_under_way(&view.config, fs);
+            let awaits_repair = !is_for_count && !view.config.suspects(fs).is_empty();
             obstacle(&view, fs)
                 .or(awaits_repair.then_some(fs::snapshot::AWAITS_REPAIR))
                 .map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))

@@ -272,6 +272,7 @@ impl Node {
         self.spawn(self.clone().heal_absent_copies());
         self.spawn(self.clone().trim_regularly());
         self.spawn(self.clone().repair_reverted());
+        self.spawn(self.clone().narrow_lapses());
         self.spawn(self.clone().record_lost_blocks());
         self.spawn(self.clone().watch_lost_blocks());
         self.spawn(self.clone().recheck_returned_copies());

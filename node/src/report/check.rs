@@ -48,6 +48,15 @@ async fn snapshot_gaps(name: &str, fs: &FileSystem, found: &Report) -> Vec<Strin
         lines.push(format!("{name}: the snapshots may lack further files"));
     }
 
+    let numbers = snapshots.all.iter().map(|snapshot| snapshot.number);
+    let lapsed = numbers.filter(|number| snapshots.lapses.contain(*number));
+    if let Some(names) = snapshot_names(&snapshots, &lapsed.collect()) {
+        lines.push(format!(
+            "{name}: earlier damage: a revert has gone back to copies that may have missed \
+             {names}, so reads there can fail"
+        ));
+    }
+
     // No check can tell an older version of a block from the one that a snapshot had.
     let revert = fs.disk().last_revert();
     let numbers = snapshots.all.iter().map(|snapshot| snapshot.number);

@@ -4,6 +4,7 @@ mod cross_checks;
 pub(crate) mod damage;
 mod fsck;
 mod hurt;
+mod lapses;
 mod plans;
 pub mod repair;
 mod repaired_files;

@@ -33,15 +33,6 @@ pub(crate) fn awaited(config: &Config, fs: FsId) -> VecSet<NodeId> {
         .collect()
 }
 
-/// Whether a repair is pending that needs no administrator, and so ends by itself.
-pub(crate) fn is_repair_under_way(config: &Config, fs: FsId) -> bool {
-    if config.suspects(fs).is_empty() || Sides::of(config, fs).is_some() {
-        return false;
-    }
-    let up = config.up();
-    awaited(config, fs).iter().all(|node| up.contains(node))
-}
-
 /// Why the mirrors of a file system have reverted.
 pub(crate) fn cause_of(config: &Config, fs: FsId) -> Cause {
     if config.is_rolled_back(fs) {

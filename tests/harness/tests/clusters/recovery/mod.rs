@@ -13,5 +13,6 @@ mod rescues;
 mod restored;
 mod revert_caches;
 mod revert_costs;
+mod revert_snapshots;
 pub(crate) mod rollbacks;
 mod salvage;

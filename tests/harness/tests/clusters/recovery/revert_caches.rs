@@ -27,8 +27,14 @@ fn with_three_copies(cluster: RealCluster) -> RealCluster {
 
 /// Afterwards only n1 has the changes of `later`, and the cluster serves the state before them.
 fn diverge(cluster: &RealCluster, later: impl FnOnce()) {
+    diverge_with(cluster, later, || {});
+}
+
+/// Like `diverge`, but runs `meanwhile` on the older side before the cluster knows of the other.
+fn diverge_with(cluster: &RealCluster, later: impl FnOnce(), meanwhile: impl FnOnce()) {
     restore_n2(cluster, later);
     start_in_the_past(cluster, &[2, 3]);
+    meanwhile();
     cluster.start(&[1]);
     until_diverged(cluster);
 }
@@ -153,17 +159,17 @@ fn a_revert_ends_streams() {
         &cluster.mount(2),
         "mkdir -p copy/.pulsar-receive; echo old >file; sync -f .",
     );
-    diverge(&cluster, || {
-        write_synced(&cluster.mount(1).join("file"), b"later")
+    let later = || write_synced(&cluster.mount(1).join("file"), b"later");
+    diverge_with(&cluster, later, || {
+        on(&cluster, 2, "snapshot create dev small");
+        sh(
+            &cluster.mount(2),
+            "dd if=/dev/urandom of=large bs=4M count=16",
+        );
+        on(&cluster, 2, "snapshot create dev large");
     });
-    on(&cluster, 2, "snapshot create dev small");
     let small = spawn_on_n2(&cluster, &["send", "dev@small"]);
     let stream = small.wait_with_output().unwrap().stdout;
-    sh(
-        &cluster.mount(2),
-        "dd if=/dev/urandom of=large bs=4M count=16",
-    );
-    on(&cluster, 2, "snapshot create dev large");
 
     let mut sender = spawn_on_n2(&cluster, &["send", "dev@large"]);
     let output = sender.stdout.as_mut().unwrap();
@@ -198,14 +204,20 @@ fn links_in_snapshots_follow_a_revert() {
         sh(&cluster.mount(2), &script);
     };
     let targets = || sh(&cluster.mount(2), "readlink .snapshots/s/link* | sort -u");
-    diverge(&cluster, || link("kept"));
-    link("lost");
-    on(&cluster, 2, "snapshot create dev s");
+    let meanwhile = || {
+        link("lost");
+        on(&cluster, 2, "snapshot create dev s");
+    };
+    diverge_with(&cluster, || link("kept"), meanwhile);
     assert_eq!(targets(), "lost\n");
 
     keep_later(&cluster, "dev");
     until_repaired(&cluster);
-    soon("the links have the kept target", || targets() == "kept\n");
+    soon("the links have no target", || {
+        let found = targets();
+        assert!(!found.contains("kept"), "{found}");
+        found.is_empty()
+    });
 }
 
 /// The three file systems revert one after the other.

@@ -12,6 +12,11 @@ const MIXED: &str = "can mix old and new blocks";
 
 /// n2 and n3 serve from a restored disk, and n1 has the later copies.
 fn diverged() -> RealCluster {
+    diverged_after(|_| {})
+}
+
+/// Runs `meanwhile` on the older side, before the cluster knows of the other.
+fn diverged_after(meanwhile: impl FnOnce(&RealCluster)) -> RealCluster {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["fs", "set", "dev", "copies=3"]);
     write_synced(&cluster.mount(1).join("file"), b"old");
@@ -25,6 +30,7 @@ fn diverged() -> RealCluster {
 
     sh(cluster.dir(), "cp --sparse=always disk.img state/n2");
     start_in_the_past(&cluster, &[2, 3]);
+    meanwhile(&cluster);
     cluster.start(&[1]);
     cluster.wait_status(2, "two sides", SOON, |status| {
         has_problem(status, "copies_diverged")
@@ -41,11 +47,13 @@ fn until_repaired(cluster: &RealCluster) {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_choice_names_mounts_and_snapshots() {
-    let cluster = diverged();
+    let cluster = diverged_after(|cluster| {
+        pulsar(cluster, 2, &["snapshot", "create", "dev@safety"]);
+    });
     let resolve = |keep, how| pulsar(&cluster, 2, &["fs", "resolve", "dev", "--keep", keep, how]);
     let list = || pulsar(&cluster, 2, &["snapshot", "list", "dev", "--no-space"]);
-    pulsar(&cluster, 2, &["snapshot", "create", "dev@safety"]);
-    assert!(!list().contains("reverted"), "{}", list());
+    let create = ["snapshot", "create", "dev@torn"];
+    refused(&cluster, 2, &create, "its repair must end first");
     let restore = ["snapshot", "restore", "dev@safety", "--yes"];
     refused(&cluster, 2, &restore, "its repair must end first");
 
