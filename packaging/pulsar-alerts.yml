@@ -143,13 +143,11 @@ groups:
           description: Remove files, or add space.
 
       - alert: PulsarQuotaAlmostFull
-        expr: >
-          max by (cluster, fs, kind, id) (pulsar_quota_used_bytes / pulsar_quota_limit_bytes) > 0.9
-          or max by (cluster, fs, kind, id) (pulsar_quota_used_files / pulsar_quota_limit_files) > 0.9
+        expr: max by (cluster, fs) (pulsar_quotas_almost_full) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: In file system {{ $labels.fs }}, {{ $labels.kind }} {{ $labels.id }} uses more than 90 % of its quota.
+          summary: In file system {{ $labels.fs }}, {{ $value }} of the quotas are more than 90 % full.
           description: Run 'pulsar quota list {{ $labels.fs }}'. Remove files, or raise the limit with 'pulsar quota set'.
 
       - alert: PulsarSlowDisks

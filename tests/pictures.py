@@ -70,7 +70,7 @@ def save(page, name, last_part, scale=1):
 def take_pictures():
     with Page(json.loads(dev("on 1 status --json"))["page"]) as page:
         page.resize(WIDTH, height=2400)
-        page.wait_for(problems="Nothing", filesystems="whole", services="running", quotas="website")
+        page.wait_for(problems="Nothing", filesystems="whole", services="running", quotas="dev")
         page.run(OMIT_DRIVES)
         dev("on 1 scrub start")
         upload(seconds=120)

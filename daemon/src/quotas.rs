@@ -16,6 +16,7 @@ use node::report::tenancies::TenancyStanding;
 use node::report::volumes::{VolumeStatus, name_in};
 use node::{Accounts, Node};
 use parking_lot::Mutex;
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,12 +35,26 @@ const USER_WAIT: Duration = Duration::from_secs(15);
 const FULLEST_MAX: usize = 100;
 /// The number of full accounts of one file system that get an alert each.
 const FULL_MAX: usize = 1000;
+/// Above this part of its limit, an account is almost full.
+const ALMOST_FULL: f64 = 0.9;
 
 /// The accounts that are nearest to their limits, by the name of their file system.
 pub(crate) type Fullest = BTreeMap<String, Vec<QuotaStatus>>;
 
 /// The accounts that are full, likewise. Their paths are only for root.
 pub(crate) type FullAccounts = BTreeMap<String, Vec<QuotaStatus>>;
+
+/// The number of accounts in a file system, which tells nothing about any one of them.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct QuotaCount {
+    pub fs: String,
+    /// Those that have a limit.
+    pub limited: u64,
+    /// Those of them that have used more than [`ALMOST_FULL`] of it.
+    pub almost_full: u64,
+    /// Those of them that are full.
+    pub full: u64,
+}
 
 struct Reading {
     ended: Instant,
@@ -200,6 +215,27 @@ impl Quotas {
             fullest.insert(name, shown);
         }
         fullest
+    }
+
+    pub(crate) async fn counts(&self, node: &Arc<Node>, fresh: Duration) -> Vec<QuotaCount> {
+        let mut counts = Vec::new();
+        for (fs, reading) in self.readings(node, fresh).await {
+            if reading.accounts.is_err() {
+                continue;
+            }
+            let mut count = QuotaCount {
+                fs,
+                ..QuotaCount::default()
+            };
+            for account in &reading.fullest {
+                let mut parts = account.fullness().into_iter().flatten();
+                count.limited += 1;
+                count.almost_full += u64::from(parts.any(|part| part > ALMOST_FULL));
+                count.full += u64::from(account.is_full());
+            }
+            counts.push(count);
+        }
+        counts
     }
 
     pub(crate) async fn full(&self, node: &Arc<Node>, fresh: Duration) -> FullAccounts {

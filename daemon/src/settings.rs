@@ -141,6 +141,9 @@ pub struct Settings {
     pub locks_per_user: Option<std::num::NonZeroU32>,
     /// The address of the status page and the metrics; `None` for [`HTTP_PORTS`].
     pub http: Option<Http>,
+    /// Whether the status page and the metrics show single accounts, and not only their number.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub public_quotas: bool,
     /// The users as whom this node runs services; `root` includes all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<String>,
@@ -363,6 +366,7 @@ mod tests {
             hold_s: 5,
             locks_per_user: std::num::NonZeroU32::new(9),
             http: Some("::1".to_owned().try_into().unwrap()),
+            public_quotas: true,
             allow: vec!["www-data".into()],
             restart_units: vec!["db@*".to_owned().try_into().unwrap()],
             docker_socket: Some("/run/plugin.sock".into()),

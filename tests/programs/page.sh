@@ -15,7 +15,7 @@ on snapshot create dev one
 on volume create dev:db --size 1M
 address=$(on status --json | grep -oP '"page": *"\K[^"]+')
 PYTHONPATH=$(dirname "$0")/.. python3 -B - "$address" <<'END'
-import pwd, sys
+import sys
 from chromium import Page
 
 def check(**parts):
@@ -28,8 +28,8 @@ def check(**parts):
         assert cut == [] and page.run("innerWidth") == width, f"at {width} pixels, these parts overflow: {cut}"
 
 with Page(sys.argv[1]) as page:
-    check(nodes="n2up", filesystems="/copy", quotas=f"user {pwd.getpwuid(7).pw_name}", volumes="db")
-    check(nodes="Version", problems="/projects in dev is 100 % full")
+    check(nodes="n2up", filesystems="/copy", quotas="Above 90 %", volumes="db")
+    check(nodes="Version", problems="a quota in file system dev is full")
     check(mounts="n2", disks="Last scrub", used="dev", throughput="B/s")
     page.run("""fetch("page.json").then((reply) => reply.text()).then((real) => {
         const isName = (key, value) => /^(cluster|name|node|path|target|text|plain_text)$/.test(key) && typeof value === "string";

@@ -8,6 +8,7 @@ use super::due::Alert;
 use super::stories::{Story, stories_of};
 use node::report::preview::show_time;
 use node::report::problem::{Problem, ProblemCode, Severity};
+use node::report::public;
 use std::collections::BTreeSet;
 
 /// A message describes at most this many problems of each group.
@@ -212,18 +213,18 @@ fn for_chat(text: &str) -> String {
 
 /// A problem as its destination may see it.
 fn shown(word: &Told, with_names: bool) -> Problem {
-    let mut problem = word.problem.clone();
-    if !with_names {
-        problem.hide_names();
+    if with_names {
+        word.problem.clone()
+    } else {
+        public::problem(&word.problem)
     }
-    problem
 }
 
 fn what_of(word: &Told, with_names: bool) -> String {
     let problem = shown(word, with_names);
     let mut what = problem.what_sentence().plain;
     // Only the subject has the owner of a quota.
-    if let Some(owner) = problem.subject.item.as_ref().filter(|_| with_names)
+    if let Some(owner) = problem.subject.item.as_ref()
         && problem.is(ProblemCode::QuotaFull)
         && !what.starts_with("volume ")
     {

@@ -1,7 +1,7 @@
 //! Renders the status and the counters in the text format of Prometheus. An unknown value has no
 //! sample.
 
-use crate::quotas::Fullest;
+use crate::quotas::{Fullest, QuotaCount};
 use node::report::answer::Work;
 use node::report::healing::HealingStatus;
 use node::report::quotas::Subject;
@@ -504,6 +504,20 @@ fn of_sites(
             );
         }
     }
+}
+
+pub(super) fn of_quota_counts(cluster: &str, counts: &[QuotaCount]) -> String {
+    let mut out = Metrics::default();
+    for count in counts {
+        let labels = [("cluster", cluster), ("fs", &*count.fs)];
+        let help = "The accounts that have a limit.";
+        out.gauge("quotas", help, &labels, count.limited);
+        let help = "Those that have used more than 90 % of it.";
+        out.gauge("quotas_almost_full", help, &labels, count.almost_full);
+        let help = "Those that have used at least 99 % of it.";
+        out.gauge("quotas_full", help, &labels, count.full);
+    }
+    out.0.into_values().collect()
 }
 
 pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {

@@ -2,12 +2,13 @@
 //! `quota list` for ordinary users.
 //!
 //! Invariants:
-//! - No request changes anything, and no answer contains the name of a file that its reader could
-//!   not find.
+//! - No request changes anything.
+//! - The snapshot has passed `node::report::public`, and each JSON has passed a list in `keys`.
 //! - All readers share one snapshot, so their number does not change the load on the cluster.
 //! - The daemon also runs if it cannot listen.
 
 mod http;
+mod keys;
 mod metrics;
 mod owners;
 
@@ -15,15 +16,15 @@ use crate::address;
 use crate::commands::Commands;
 use crate::control::Request;
 use crate::control::server::{Handler, Server};
-use crate::quotas::{FRESH, Fullest};
+use crate::quotas::{FRESH, Fullest, QuotaCount};
 use crate::rates::Report;
 use crate::settings::{HTTP_PORTS, Http, Settings};
 use cluster::{BoxFuture, Instant};
 use linux::socket::Peer;
 use node::report::answer::{Answer, TaskAction, TaskReport, Work};
 use node::report::events::{Event, Kind};
+use node::report::public;
 use node::report::quotas::QuotaOrder;
-use node::report::sentence::Sentence;
 use node::report::status::{MountInfo, Status};
 use node::{Answers, ClusterMount, Node};
 use owners::{OwnerNames, Owners};
@@ -44,6 +45,7 @@ const SCRUB_TIME_MAX: Duration = Duration::from_millis(600);
 const EVENTS_MAX: usize = 30;
 /// The pause between attempts to listen.
 const RETRY: Duration = Duration::from_secs(2);
+const NO_STATUS: &str = "cannot make the status for all users";
 
 /// The state of the cluster and the work of this node at one moment.
 #[derive(Serialize)]
@@ -67,8 +69,16 @@ struct Snapshot {
 struct Page<'a> {
     #[serde(flatten)]
     snapshot: &'a Snapshot,
+    quota_counts: Vec<QuotaCount>,
     quotas: Fullest,
     owners: Option<OwnerNames>,
+}
+
+/// What one reader sees of the quotas.
+#[derive(Default)]
+struct SeenQuotas {
+    counts: Vec<QuotaCount>,
+    fullest: Fullest,
 }
 
 /// The reader of the page. Nobody logs in, so no reader counts as root.
@@ -84,6 +94,8 @@ struct Monitor {
     commands: Arc<Commands>,
     last: Mutex<Option<Arc<Snapshot>>>,
     owners: Owners,
+    /// Whether the administrator lets all readers see single accounts.
+    has_public_quotas: bool,
 }
 
 /// Serves readers until the node stops.
@@ -93,6 +105,7 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
         commands: commands.clone(),
         last: Mutex::default(),
         owners: Owners::default(),
+        has_public_quotas: settings.public_quotas,
     });
     match Server::bind_public(&settings.control) {
         Ok(server) => {
@@ -162,26 +175,24 @@ async fn bind(wanted: Option<&str>) -> Result<(SocketAddr, TcpListener), String>
 }
 
 impl Monitor {
-    async fn snapshot(&self) -> Arc<Snapshot> {
+    async fn snapshot(&self) -> serde_json::Result<Arc<Snapshot>> {
         let node = &self.commands.node;
         let mut last = self.last.lock().await;
         if let Some(fresh) = last
             .as_ref()
             .filter(|last| node.cluster().now().since(last.taken) < SNAPSHOT_AGE_MAX)
         {
-            return fresh.clone();
+            return Ok(fresh.clone());
         }
 
         let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
-        let (mut status, work, mounts, scrub) = tokio::join!(
+        let (status, work, mounts, scrub) = tokio::join!(
             self.commands.status(),
             node.work(),
             node.mounts_of_all(),
             scrub
         );
-        for problem in &mut status.problems {
-            problem.hide_names();
-        }
+        let status = public::status(status)?;
 
         let tasks = scrub
             .into_iter()
@@ -193,7 +204,7 @@ impl Monitor {
             .into_iter()
             .rev()
             .filter(|event| !event.kind.is_routine());
-        let mut events: Vec<Event> = events.map(without_names).collect();
+        let mut events: Vec<Event> = events.map(public::event).collect();
         events.dedup_by(|a, b| a.text == b.text);
         events.truncate(EVENTS_MAX);
 
@@ -214,23 +225,27 @@ impl Monitor {
             work,
             taken: node.cluster().now(),
         };
-        last.insert(Arc::new(snapshot)).clone()
+        Ok(last.insert(Arc::new(snapshot)).clone())
     }
 
     /// The quotas that a reader sees depend on its mounts, so they are no part of the snapshot.
-    async fn with_quotas(&self, mounts: &[MountInfo]) -> (Arc<Snapshot>, Fullest) {
-        let (snapshot, quotas) = tokio::join!(
-            self.snapshot(),
-            self.commands
-                .quotas
-                .fullest(&self.commands.node, mounts, FRESH)
-        );
-        let quotas = if snapshot.status.current {
-            quotas
-        } else {
-            Fullest::new()
+    async fn with_quotas(&self, mounts: &[MountInfo]) -> Option<(Arc<Snapshot>, SeenQuotas)> {
+        let Commands { node, quotas, .. } = &*self.commands;
+        let fullest = async {
+            if !self.has_public_quotas {
+                return Fullest::new();
+            }
+            quotas.fullest(node, mounts, FRESH).await
         };
-        (snapshot, quotas)
+        let (snapshot, counts, fullest) =
+            tokio::join!(self.snapshot(), quotas.counts(node, FRESH), fullest);
+
+        let snapshot = snapshot.inspect_err(|error| tracing::error!("{NO_STATUS}: {error}"));
+        let snapshot = snapshot.ok()?;
+        if !snapshot.status.current {
+            return Some((snapshot, SeenQuotas::default()));
+        }
+        Some((snapshot, SeenQuotas { counts, fullest }))
     }
 
     async fn page(&self, reader: Reader) -> Option<String> {
@@ -238,18 +253,19 @@ impl Monitor {
             Reader::Local => self.commands.mounts.list(),
             Reader::Remote => Vec::new(),
         };
-        let (snapshot, quotas) = self.with_quotas(&mounts).await;
+        let (snapshot, quotas) = self.with_quotas(&mounts).await?;
         let owners = match reader {
-            Reader::Local => self.owners.names(&quotas).await,
-            Reader::Remote => None,
+            Reader::Local if self.has_public_quotas => self.owners.names(&quotas.fullest).await,
+            Reader::Local | Reader::Remote => None,
         };
 
         let page = Page {
             snapshot: &snapshot,
-            quotas,
+            quota_counts: quotas.counts,
+            quotas: quotas.fullest,
             owners,
         };
-        serde_json::to_string(&page).ok()
+        Some(keys::PAGE.json_of(&page).ok()?.to_string())
     }
 
     /// The media type and the contents at a path.
@@ -263,14 +279,19 @@ impl Monitor {
             "/charts.js" => ("text/javascript", include_str!("charts.js").into()),
             "/charts.json" => {
                 let data = self.commands.charts.data();
-                ("application/json", serde_json::to_string(&data).ok()?)
+                (
+                    "application/json",
+                    keys::CHARTS.json_of(&data).ok()?.to_string(),
+                )
             }
             "/metrics" => {
-                let (snapshot, quotas) = self.with_quotas(&[]).await;
+                let (snapshot, quotas) = self.with_quotas(&[]).await?;
+                let cluster = &snapshot.status.cluster;
                 (
                     "text/plain; version=0.0.4",
                     metrics::render(&snapshot.status, &snapshot.work)
-                        + &metrics::of_quotas(&snapshot.status.cluster, &quotas),
+                        + &metrics::of_quota_counts(cluster, &quotas.counts)
+                        + &metrics::of_quotas(cluster, &quotas.fullest),
                 )
             }
             _ => return None,
@@ -288,7 +309,10 @@ impl Handler for Monitor {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let answer = match request {
-                Request::Status => Answer::Status(Box::new(self.snapshot().await.status.clone())),
+                Request::Status => match self.snapshot().await {
+                    Ok(snapshot) => Answer::Status(Box::new(snapshot.status.clone())),
+                    Err(error) => Answer::error(format!("{NO_STATUS}: {error}; try with sudo")),
+                },
                 Request::Quotas(fs, QuotaOrder::List(only)) => {
                     let list = self
                         .commands
@@ -308,23 +332,4 @@ impl Handler for Monitor {
             let _ = answers.send(answer).await;
         })
     }
-}
-
-/// Replaces the text of an event that can name a file.
-fn without_names(mut event: Event) -> Event {
-    match event.kind {
-        Kind::Lost => event.set_text(
-            "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar \
-             events' as root on this node",
-        ),
-        Kind::Task if event.bad => event.set_text(Sentence::worded(|wording| {
-            format!(
-                "a scrub, {} or a replication found a problem; run 'pulsar events' as root on this \
-                 node",
-                wording.pick("the collector", "garbage collection")
-            )
-        })),
-        _ => {}
-    }
-    event
 }

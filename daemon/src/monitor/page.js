@@ -90,18 +90,13 @@ function answers(status) {
 const drive = ({ drive: { model, serial } }) => [model, serial && `serial ${serial}`].filter(Boolean).join(", ");
 const hasErrors = ({ errors }) => errors && Object.values(errors).some(Boolean);
 
-function problems(status, accounts) {
+function problems(status) {
   const worn = status.disks.filter((disk) => disk.state === "ok" && hasErrors(disk)).map((disk) => ({
     level: "warning",
     what: `disk d${disk.id} on node ${disk.node} has had errors${drive(disk) && ` (${drive(disk)})`}`,
     action: "run 'pulsar scrub start'; if the numbers keep growing, replace the disk",
   }));
-  const full = accounts.filter((account) => fullness(account) > QUOTA_WARNING).map((account) => ({
-    level: "warning",
-    what: `the quota of ${account.who} in ${account.fs} is ${Math.floor(100 * fullness(account))} % full`,
-    action: `remove files, or raise the limit with 'pulsar quota set'; 'pulsar quota list ${account.fs}' shows all quotas`,
-  }));
-  const all = [...status.problems, ...worn, ...full];
+  const all = [...status.problems, ...worn];
   // People copy a name into commands, so it keeps its case at the start of a sentence.
   const names = new Set([...status.nodes, ...status.filesystems, ...status.services].map(({ name }) => name));
   const isName = (word) => names.has(word) || /^d\d+$/.test(word);
@@ -192,15 +187,14 @@ const choice = (fs) => [fs.class, fs.structures && `metadata on ${fs.structures}
 // A node that is cut off knows only an old state.
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
-const SCOPES_SHOWN = 4;
 function snapshots({ count, age_s, schedule, paused_schedule, scopes, scoped_schedules }) {
   const keeps = (plan) => `keeps ${["hourly", "daily", "weekly", "monthly"].filter((period) => plan[period]).map((period) => `${plan[period]} ${period}`).join(", ")}`;
   const whole = scopes.reduce((rest, scope) => rest - scope.count, count);
   const plan = schedule ? keeps(schedule) : paused_schedule && "its schedule is paused";
-  const scoped = scopes.slice(0, SCOPES_SHOWN).map((scope) => `${scope.count} of ${scope.paths.join(", ")}, the newest ${age(scope.age_s)} old`);
-  const unshown = scopes.slice(SCOPES_SHOWN).reduce((sum, scope) => sum + scope.count, 0);
-  const plans = scoped_schedules.map((own) => dim(`${own.paths.join(", ")}: ${own.is_paused ? "its schedule is paused" : keeps(own.schedule)}`));
-  const lines = [!count && dim("none"), whole && `${whole}, the newest ${age(age_s)} old`, plan && dim(plan), ...scoped, unshown && `${unshown} of other directories`, ...plans];
+  const scoped = count > whole && `${count - whole} of single directories, the newest ${age(Math.min(...scopes.map((scope) => scope.age_s)))} old`;
+  const paused = scoped_schedules.filter((own) => own.is_paused).length;
+  const plans = scoped_schedules.length && dim(`schedules for directories: ${scoped_schedules.length}${paused ? `, paused: ${paused}` : ""}`);
+  const lines = [!count && dim("none"), whole && `${whole}, the newest ${age(age_s)} old`, plan && dim(plan), scoped, plans];
   return lines.filter(Boolean).map(paragraph);
 }
 function sites({ replicas, role, received_s }) {
@@ -257,10 +251,13 @@ function fullest(quotas, owners) {
     all.filter((account) => isNews(fs, account)).slice(0, QUOTA_ROWS).map((account) => ({ ...account, fs, who: quotaName(account, owners) })));
 }
 
-function quotaTable(accounts) {
-  const rows = accounts.map(quotaRow);
-  const hint = paragraph(dim(withCommands("These are the fullest. 'pulsar quota list' shows all, with their names.")));
-  return rows.length ? [...table(["Account", "Full", "Space", "Files"], rows), hint] : [];
+// The daemon sends single accounts only with the setting public_quotas.
+function quotaTable(counts, accounts) {
+  const warn = (number) => (number ? state("warning", `${number}`) : "0");
+  const rows = counts.filter(({ limited }) => limited).map(({ fs, limited, almost_full, full }) => [fs, `${limited}`, warn(almost_full), warn(full)]);
+  const fullest = table(["Fullest accounts", "Full", "Space", "Files"], accounts.map(quotaRow));
+  const hint = paragraph(dim(withCommands("'pulsar quota list' shows the accounts.")));
+  return rows.length ? [...table(["File system", "With a limit", "Above 90 %", "Full"], rows), ...fullest, hint] : [];
 }
 
 function volumes(all) {
@@ -296,7 +293,7 @@ function work({ work, waits, seconds }) {
   ];
 }
 
-function draw({ status, rates, tasks, mounts, events, quotas, owners }) {
+function draw({ status, rates, tasks, mounts, events, quota_counts, quotas, owners }) {
   const accounts = fullest(quotas, owners);
   const title = status.cluster === "pulsar" ? "Pulsar cluster" : `Pulsar cluster ${status.cluster}`;
   document.title = `${status.problems.length ? `(${status.problems.length}) ` : ""}${title}`;
@@ -304,7 +301,7 @@ function draw({ status, rates, tasks, mounts, events, quotas, owners }) {
     cluster: title,
     source: `as node ${status.node} saw it at ${utc(Date.now()).slice(11)} UTC`,
     answers: answers(status),
-    problems: problems(status, accounts),
+    problems: problems(status),
     progress: progress(status, tasks),
     services: table(["Service", "Kind", "State", "Node", "Group", "Addresses", "Starts", "Detail"], status.services.map(serviceRow)),
     nodes: table(["Node", "State", "Address", "Role", "Version", "Labels"], status.nodes.map((node) => nodeRow(node, status))),
@@ -312,7 +309,7 @@ function draw({ status, rates, tasks, mounts, events, quotas, owners }) {
     space: spaceByClass(status),
     mounts: mountTable(mounts, status),
     volumes: volumes(status.volumes),
-    quotas: quotaTable(accounts),
+    quotas: quotaTable(quota_counts, accounts),
     disks: table(["Disk", "Node", "Class", "State", "Errors", "Last scrub", "Allocated", "Path", "Model", "Serial", "Front"],
       status.disks.map((disk) => diskRow(disk, status.current))),
     ssds: ssds(status.disks),

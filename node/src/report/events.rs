@@ -115,7 +115,7 @@ pub struct Event {
     pub problem: Option<Box<EventProblem>>,
 }
 
-/// The problem of an event. It has nothing that only root may read.
+/// The problem of an event. It has no password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventProblem {
     /// The problem as `pulsar status` has last shown it.

@@ -73,7 +73,7 @@ impl RecordedProblem {
     }
 }
 
-/// The time for which a problem has lasted. It has nothing that only root may read.
+/// The time for which a problem has lasted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProblemSpan {
     /// The problem.

@@ -20,6 +20,7 @@ pub mod phrases;
 pub mod preview;
 pub mod problem;
 pub mod programs;
+pub mod public;
 pub mod quotas;
 pub mod replicas;
 pub(crate) mod resyncs;

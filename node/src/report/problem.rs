@@ -2,7 +2,7 @@
 //!
 //! To add one, give it a row in `problem/codes.rs`, and call [`Problem::new`] where its facts are
 //! known. Code that needs to know what a problem is about asks for its code and its subject, and
-//! never searches its sentences.
+//! never searches its sentences. Only root sees these, until `public/sentences.rs` lists the code.
 //!
 //! Invariant: a problem keeps its code even if this program does not know it, so that a command can
 //! print the report of a newer daemon.
@@ -11,6 +11,7 @@ mod codes;
 mod watch;
 
 pub use codes::{CodeInfo, ProblemCode, ProblemTopic, WithoutQuorum};
+pub(crate) use watch::RECURRING;
 pub use watch::{LastingProblem, ProblemChange, ProblemWatch};
 
 use super::older_daemons;
@@ -50,7 +51,7 @@ pub struct ProblemSubject {
     /// The name of its service, store or troupe.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Any other name, such as a device, a mount point or a second site. All users can read it.
+    /// Any other name, such as a device, a mount point, a second site or the owner of a quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub item: Option<String>,
 }
@@ -98,7 +99,7 @@ pub struct Problem {
     /// The disks and SSDs that it names by their paths, each with its node.
     #[serde(skip)]
     pub(crate) devices: Vec<(NodeId, String)>,
-    /// Replaces `what` on the status page, if that has a secret.
+    /// Replaces `what` everywhere but in root's status, if that has a secret.
     #[serde(skip)]
     pub(crate) public_what: Option<String>,
     /// Replaces `action` there.
@@ -322,7 +323,8 @@ impl Problem {
         self.set_action(extended(&self.action_sentence(), more));
     }
 
-    /// Drops what only root may see, such as the names of files, or a command with a password.
+    /// Drops what no log may keep, such as a command with a password. The rest is still only for
+    /// root, until it has passed [`super::public::problem`].
     pub fn hide_names(&mut self) {
         if let Some(what) = self.public_what.take() {
             self.set_what(what);

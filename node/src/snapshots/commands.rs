@@ -166,7 +166,7 @@ impl Node {
         answers: &Answers,
     ) -> Outcome<Answer> {
         let now_s = self.checked_date_s().await;
-        let name = name.unwrap_or_else(|| schedule::name_for(paths, now_s));
+        let name = name.unwrap_or_else(|| schedule::name_for(paths, now_s, self.host.random()));
         let mut scope = None;
         if !paths.is_empty() {
             // A bad name must not wait for the search of a large directory.

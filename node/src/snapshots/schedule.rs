@@ -91,23 +91,22 @@ pub fn name_at(seconds: u64) -> String {
         .replace(':', ".")
 }
 
-/// The name of a snapshot that the schedule with these paths takes at this time. It begins with the
-/// names of the directories, so that no script mistakes it for a whole one.
-pub(crate) fn name_for(paths: &[String], seconds: u64) -> String {
-    let mut labels = Vec::new();
-    for path in paths {
-        let name = name_in(path).or(path.rsplit('/').next());
-        let letters = name.unwrap_or_default().chars();
-        let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "-_".contains(*letter);
-        labels.push(String::from_iter(letters.filter(is_plain)));
+/// The name of a snapshot of these paths at this time. It begins with a label, so that no script
+/// mistakes it for a whole one. All users can list the names, so the label names only volumes. For
+/// other directories, `random` keeps the snapshots of the same second apart.
+pub(crate) fn name_for(paths: &[String], seconds: u64, random: [u8; 16]) -> String {
+    let time = name_at(seconds);
+    if paths.is_empty() {
+        return time;
     }
 
-    let time = name_at(seconds);
-    match labels.join("+").trim_start_matches(['-', '+']) {
-        _ if paths.is_empty() => time,
-        "" => format!("directories-{time}"),
-        label => format!("{label:.LABEL_BYTES_MAX$}-{time}"),
-    }
+    let volumes = Option::<Vec<&str>>::from_iter(paths.iter().map(|path| name_in(path)));
+    let Some(volumes) = volumes else {
+        let [a, b, c, ..] = random;
+        return format!("directories-{a:02x}{b:02x}{c:02x}-{time}");
+    };
+    let label = volumes.join("+").replace('.', "");
+    format!("{label:.LABEL_BYTES_MAX$}-{time}")
 }
 
 /// The snapshots that the schedule with these paths has taken, oldest first.
@@ -617,16 +616,19 @@ mod tests {
     }
 
     #[test]
-    fn names_begin_with_their_directories() {
+    fn names_reveal_only_volumes() {
         let name = |paths: &[&str]| {
             let paths = Vec::from_iter(paths.iter().map(|path| (*path).into()));
-            name_for(&paths, START).replace("2026-12-25T22.00.00Z", "TIME")
+            name_for(&paths, START, [10; 16]).replace("2026-12-25T22.00.00Z", "TIME")
         };
         assert_eq!(name(&[]), "TIME");
-        assert_eq!(name(&["/home", "/srv/my web"]), "home+myweb-TIME");
         assert_eq!(name(&["/volumes/db/data"]), "db-TIME");
-        assert_eq!(name(&["/-", "/文書"]), "directories-TIME");
-        assert_eq!(name(&[&"a".repeat(99)]), "a".repeat(40) + "-TIME");
+        assert_eq!(
+            name(&["/hr", "/volumes/db/data"]),
+            "directories-0a0a0a-TIME"
+        );
+        let long = format!("/volumes/{}/data", "a".repeat(99));
+        assert_eq!(name(&[&long]), "a".repeat(40) + "-TIME");
     }
 
     #[test]

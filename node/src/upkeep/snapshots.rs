@@ -461,8 +461,8 @@ impl Node {
                 Err(refusal) => self.note_refusal(id, paths, paths, Some(refusal)),
             }
             let scope = prepared?;
-            let title = || schedule::name_for(&fit, self.date_s());
-            // Another schedule may have directories of the same names.
+            let title = || schedule::name_for(&fit, self.date_s(), self.host.random());
+            // Another schedule may have volumes whose names begin alike.
             if self.config().snapshots_of(id).named(&title()).is_some() {
                 sleep(POLL_INTERVAL).await;
             }

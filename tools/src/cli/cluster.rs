@@ -227,6 +227,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         hold_s: daemon::settings::HOLD_S,
         locks_per_user: None,
         http: None,
+        public_quotas: false,
         allow: args.allow.clone(),
         restart_units: Vec::new(),
         docker_socket: None,

@@ -160,7 +160,7 @@ fn commands_page() -> String {
 }
 
 /// Each key with its default and its meaning, in the order of [`Settings`].
-fn setting_rows() -> [(&'static str, String, &'static str); 20] {
+fn setting_rows() -> [(&'static str, String, &'static str); 21] {
     let default: Settings = toml::from_str("name = ''\nlisten = ''").unwrap();
     let value = |value: &dyn std::fmt::Debug| format!("`{value:?}`");
     let ports = settings::HTTP_PORTS;
@@ -248,6 +248,12 @@ fn setting_rows() -> [(&'static str, String, &'static str); 20] {
             ),
             "The host name or address of the status page and the metrics, with an optional \
              `:port`; `\"off\"` for none.",
+        ),
+        (
+            "public_quotas",
+            "`false`".into(),
+            "Whether the status page and the metrics show the usage and the limits of single \
+             users, groups and directories. Each reader of that port then sees them.",
         ),
         (
             "allow",

@@ -28,7 +28,7 @@ const RECURRING_SPELLS: u32 = 5;
 /// A series of spells ends with a pause of this length.
 const SERIES_ENDS_AFTER: Duration = Duration::from_secs(3600);
 /// The end of the description of a recurring problem.
-const RECURRING: &str = "; this keeps coming back for short times";
+pub(crate) const RECURRING: &str = "; this keeps coming back for short times";
 /// How long a problem must be gone.
 const ENDS_AFTER: Duration = Duration::from_secs(30);
 /// The most time that counts between two reports. A daemon that was frozen has observed nothing.
@@ -371,8 +371,8 @@ impl ProblemWatch {
             .collect();
     }
 
-    /// The problems that have begun and not ended, for [`ProblemWatch::resume`]. They have nothing
-    /// that only root may read.
+    /// The problems that have begun and not ended, for [`ProblemWatch::resume`]. They have no
+    /// password.
     pub fn to_save(&self) -> Vec<LastingProblem> {
         let begun = self.tracked.values().filter(|tracked| tracked.has_begun);
         let mut all = Vec::from_iter(begun.map(|tracked| tracked.lasting.clone()));

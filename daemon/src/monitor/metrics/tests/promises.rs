@@ -1,6 +1,7 @@
 //! Compares the metrics with their list in `tests/contract`.
 
-use crate::monitor::metrics::{of_quotas, render};
+use crate::monitor::metrics::{of_quota_counts, of_quotas, render};
+use crate::quotas::QuotaCount;
 use cluster::config::Class;
 use cluster::shell::meter::Reading;
 use contract::source;
@@ -100,7 +101,10 @@ fn full_page() -> String {
         limit_files: Some(1),
     });
     let quotas = [("data".to_owned(), accounts.to_vec())].into();
-    render(&full_status(), &work) + &of_quotas("test", &quotas)
+    // A metric whose value is private would be missing.
+    let status = node::report::public::status(full_status()).unwrap();
+    let counts = of_quota_counts("test", &[QuotaCount::default()]);
+    render(&status, &work) + &counts + &of_quotas("test", &quotas)
 }
 
 /// Each label is a fact of its own, so a metric may get another one.

@@ -148,6 +148,43 @@ soon 'grep "^PROBLEM: the deliveries to webhook .* keep failing" mails'
 touch recovered; on 1 alert test; soon '! on 1 status | grep alerts_undelivered'
 "#;
 
+/// Each kind of name has the word `hush`. The user 54321 has the limit 7340032.
+const PLANT_SECRETS: &str = r#"
+chmod 755 .; install "$program" for-all; on 1 alert add "$url/with-names" --with-names
+mkdir -m 700 n1/hr; for dir in quota scope gone service copy; do mkdir n1/hr/hush-$dir; done
+for dir in scope gone; do on 1 quota set n1/hr/hush-$dir; on 1 snapshot schedule dev --path /hr/hush-$dir --hourly 3; done
+sleep 1; on 1 snapshot create dev --path /hr/hush-scope
+on 1 snapshot delete dev "$(basename "$(dirname "$(dirname n1/.snapshots/*/hr/hush-gone)")")"; rmdir n1/hr/hush-gone
+
+on 1 quota set n1/hr/hush-quota --size 1M; on 1 quota set dev --user 54321 --size 7M
+if dd if=/dev/zero of=n1/hr/hush-quota/hush-file bs=4k count=999 conv=fsync; then exit 1; fi
+install -o 54321 /dev/null n1/hr/hush-diary; if dd if=/dev/zero of=n1/hr/hush-diary bs=64k count=999 conv=fsync; then exit 1; fi
+
+on 1 ha add job --dir "$PWD/n1/hr/hush-service" --env KEY=hush-value -- ./hush-program hush-argument || true
+cat > bin/hush-ssh <<END
+#!/bin/sh
+if test -e '$PWD/unreachable'; then echo hush-error >&2; exit 1; fi
+until [ "\$1" = -- ]; do shift; done; shift 2; PULSAR_CONFIG='$PWD/state/n1/pulsar.toml' exec sh -c "\$*"
+END
+chmod 755 bin/hush-ssh; mkdir copy
+on 1 replicate add dev "ssh://site$PWD/copy" --ssh "$PWD/bin/hush-ssh" --remote-program "$program" --dir /hr/hush-copy
+touch unreachable; soon '! on 1 replicate run dev'
+"#;
+
+const AWAIT_SECRETS: &str = r#"
+for code in quota_full snapshots_paused service_ replica_lags; do soon "grep $code mails && grep $code secret-topic"; done
+for name in hush-quota user:54321 hush-gone; do soon "grep $name with-names"; done
+"#;
+
+const SEARCH_SECRETS: &str = r#"
+user() { setpriv --reuid 65534 --regid 65534 --clear-groups "$@"; }
+for line in status 'status --json' 'fs list --json' 'quota list --json'; do user ./for-all --config state/n1/pulsar.toml $line || true; done > public 2>&1
+page=$(on 1 status | sed -n 's/^status page: //p'); curl -fsS "${page}page.json" "${page}charts.json" "${page}metrics" >> public
+user ls -R n1/.snapshots >> public 2>&1 || true; grep snapshots_paused public; grep pulsar_quotas_full public
+lacks hush public mails secret-topic; lacks 'user.\{1,2\}54321' -e 'limit_bytes.:7340032' -e 'kind="user"' public mails secret-topic
+on 1 status --json > said; for name in scope gone service; do grep hush-$name said; done
+"#;
+
 const SERVICE: &str = "on 1 ha add job --on n1,n2 -- sleep 1000";
 
 /// Each spell is too short for an alert, but the daemons have it in at least one report.
@@ -300,6 +337,16 @@ fn second_volumes_and_dead_destinations_are_told() {
         ..Options::default()
     };
     run_on(&options, &[FIRST_VOLUME, SECOND_VOLUME, UNDELIVERED]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_public_output_has_a_secret() {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    run_on(&options, &[PLANT_SECRETS, AWAIT_SECRETS, SEARCH_SECRETS]);
 }
 
 #[test]

@@ -63,10 +63,11 @@ for line in 'restore db a' 'remove db'; do at 300 "volume $line"; grep 'in use' 
 "#;
 
 const PAGE: &str = r#"
+sed -i '1i public_quotas = true' "$PULSAR_CONFIG"; pulsar restart
 mkdir -m 711 n1/unlisted; mkdir -m 755 n1/projects n1/unlisted/secret
 for quota in ./n1/projects ./n1/unlisted/secret 'dev --user 1'; do pulsar quota set $quota --size 1M; done
 page() { curl --noproxy '*' -fsS "$@" "$(pulsar status | sed -n 's/^status page: //p')page.json" >said; }
-for try in $(seq 50); do page; if grep "/projects.*\"1\":\"$(id -nu 1)" said; then break; fi; sleep 0.2; done
+for try in $(seq 50); do page; if grep /projects said && grep "\"1\":\"$(id -nu 1)" said; then break; fi; sleep 0.2; done
 test "$try" != 50; lacks secret
 page -H 'X-Forwarded-For: a'; lacks 'projects|"users"'
 "#;

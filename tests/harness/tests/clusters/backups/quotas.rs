@@ -142,16 +142,36 @@ fn users_and_monitors_see_the_quotas() {
     }
 
     assert!(!said.contains("secret") && !said.contains("4322"), "{said}");
-    let page = pulsar(&cluster, 1, &["status"])
-        .lines()
-        .find_map(|line| line.strip_prefix("status page: ").map(str::to_owned));
-    let public = sh(
+    let read_public = || {
+        let status = cluster.status(1).expect("a status");
+        let page = status["page"].as_str().expect("a page");
+        sh(
+            &mount,
+            &format!("curl --noproxy '*' -fsS {page}metrics {page}page.json"),
+        )
+    };
+    let public = read_public();
+    assert!(
+        public.contains(r#"pulsar_quotas_full{cluster="dev",fs="dev"} "#),
+        "{public}"
+    );
+    assert!(
+        !public.contains(r#"kind="user""#) && !public.contains(r#"{"user":"#),
+        "{public}"
+    );
+
+    let setting = format!("sed -i '1i public_quotas = true' {}", config.display());
+    sh(cluster.dir(), &setting);
+    pulsar(&cluster, 1, &["restart"]);
+    // This waits for a reading of the quotas, which the page would not.
+    sh(
         &mount,
         &format!(
-            "curl --noproxy '*' -fsS {0}metrics {0}page.json",
-            page.expect("a page")
+            "setpriv --reuid 4321 ../pulsar --config {} quota list",
+            config.display()
         ),
     );
+    let public = read_public();
     assert!(
         public.contains(r#"kind="user",id="4321"} 1048576"#) && public.contains(r#"{"user":4322}"#),
         "{public}"

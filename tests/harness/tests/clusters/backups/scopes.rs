@@ -3,10 +3,12 @@
 use super::sites;
 
 /// `list` runs a Python expression over the snapshots of a file system, which it calls `all`.
+/// `scheduled` prints the names of the scheduled ones with this list of paths.
 const PREAMBLE: &str = r#"
 refused() { why=$1; shift; if "$@" >said 2>&1; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
 list() { pulsar snapshot list "$1" --json | python3 -c "import json, sys; all = json.load(sys.stdin); print($2)"; }
 soon() { for try in $(seq 100); do if eval "$1"; then return; fi; sleep 0.3; done; echo "TIME LIMIT: $*" >&2; exit 1; }
+scheduled() { list dev "'\n'.join(own['name'] for own in all['snapshots'] if own['is_scheduled'] and own['paths'] == $1)" | grep .; }
 names() { (cd "$1"; find . | sort | xargs); }
 "#;
 
@@ -51,7 +53,7 @@ refused 'pulsar quota set' pulsar snapshot schedule dev --path /plain --hourly 2
 refused 'names the root' pulsar snapshot schedule dev --path /home --path n1/ --daily 1 --yes
 pulsar snapshot schedule dev --path /home --path /apps/wiki --hourly 24
 test "$(list dev '[own["paths"] for own in all["snapshots"] if own["is_scheduled"]]')" = "[[], ['/apps/wiki', '/home']]"
-both=$(ls n1/.snapshots | grep '^wiki+home-'); echo later | tee n1/home/new >n1/apps/wiki/new
+both=$(scheduled "['/apps/wiki', '/home']"); echo later | tee n1/home/new >n1/apps/wiki/new
 pulsar snapshot restore dev "$both" --yes; test ! -e n1/home/new; test ! -e n1/apps/wiki/new
 pulsar snapshot schedule dev --path /apps/wiki --path /home --off
 test "$(pulsar snapshot schedule dev)" = 'schedule: --daily 2
@@ -71,7 +73,7 @@ pulsar snapshot restore dev@home --yes 2>said; grep 'covers all of dev' said; te
 dir='n1/my files'; escape=n1/$(printf '\033'); mkdir "$dir" "$escape"; pulsar quota set "$dir"
 refused 'control character' pulsar snapshot create dev --path "$escape"
 pulsar snapshot schedule dev --path "$dir" --monthly 3; rmdir "$dir"
-pulsar snapshot delete dev "$(ls n1/.snapshots | grep ^myfiles)"
+pulsar snapshot delete dev "$(scheduled "['/my files']")"
 soon "pulsar status --json | grep -e \"--path ./my files. --remove\""
 mkdir "$dir"; pulsar quota set "$dir"; pulsar snapshot schedule dev --path "$dir" --on
 test -z "$(pulsar status --json | grep snapshots_paused)"
@@ -79,23 +81,23 @@ test -z "$(pulsar status --json | grep snapshots_paused)"
 : The other directories of such a schedule still get their snapshots.
 mkdir n1/stays n1/goes; pulsar quota set n1/stays; pulsar quota set n1/goes
 pulsar snapshot schedule dev --path /stays --path /goes --monthly 3; rmdir n1/goes
-pulsar snapshot delete dev "$(ls n1/.snapshots | grep ^goes+stays)"
-soon 'ls n1/.snapshots | grep ^stays-'
+pulsar snapshot delete dev "$(scheduled "['/goes', '/stays']")"
+stays="['/stays']" goes="['/goes']"; soon 'scheduled "$stays"'
 soon 'pulsar status --json | grep "no scheduled snapshots of /goes: "'
 pulsar snapshot schedule dev --path /stays --path /goes --monthly 4
 test "$(list dev '[own["paths"] for own in all["snapshots"] if own["left_out"] == ["/goes"]]')" = "[['/stays']]"
 
 : A directory that is back gets its snapshot at once.
 mkdir n1/new; echo kept >n1/new/file; pulsar quota set n1/new; mv n1/stays n1/away; mv n1/new n1/goes
-soon 'ls n1/.snapshots | grep ^goes-'; partial=$(ls n1/.snapshots | grep ^goes-); grep kept "n1/.snapshots/$partial/goes/file"
+soon 'scheduled "$goes"'; partial=$(scheduled "$goes"); grep kept "n1/.snapshots/$partial/goes/file"
 soon 'pulsar status --json | grep "no scheduled snapshots of /stays: "'
 
 : No command takes a directory that a snapshot lacks for covered.
-earlier=$(ls n1/.snapshots | grep ^stays-)
+earlier=$(scheduled "$stays")
 pulsar snapshot diff dev "$partial" 2>said; grep "lacks /stays.* $earlier has it" said
 pulsar snapshot restore dev "$partial" --dry-run 2>said; grep "lacks /stays.* $earlier has it" said
 pulsar snapshot delete dev "..$partial" --dry-run | grep "would delete $partial, and"
-mv n1/away n1/stays; soon 'ls n1/.snapshots | grep ^goes+stays-'
+mv n1/away n1/stays; both="['/goes', '/stays']"; soon 'scheduled "$both"'
 test -z "$(pulsar status --json | grep snapshots_paused)"
 pulsar replicate demote dev --yes; pulsar snapshot schedule dev --path "$dir" --on | grep 'takes none'
 "#;
