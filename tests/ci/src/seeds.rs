@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 37] = [
+const FIXED: [(&str, u64, [u64; 3]); 38] = [
     ("", 1, [4, 4, 60]),
     // This seed has rotating disks.
     ("--steps 40", 6, [0, 1, 1]),
@@ -44,6 +44,8 @@ const FIXED: [(&str, u64, [u64; 3]); 37] = [
     ("--mode tenancies --steps 4", 1, [1, 3, 100]),
     ("--mode rollbacks --steps 2", 1, [2, 12, 300]),
     ("--mode rollbacks --steps 2 --nodes 5", 1001, [0, 2, 60]),
+    // The first twelve seeds of each hundred play the known dangerous sequences.
+    ("--mode cold-starts", 1, [3, 20, 500]),
     ("--mode reverts --steps 1", 1, [1, 8, 200]),
     ("--mode reverts --steps 2 --nodes 5", 1002, [0, 1, 30]),
     ("--mode successors --steps 4", 1, [1, 3, 100]),

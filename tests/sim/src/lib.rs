@@ -11,6 +11,7 @@ mod caches;
 mod checks;
 mod classes;
 mod clocks;
+mod cold_starts;
 pub mod concurrent;
 pub mod costs;
 mod deaths;
@@ -137,6 +138,9 @@ pub enum Mode {
     /// Nodes stay away until stand-ins carry their data, while a program fills the pool. It must
     /// get the space that `df` has shown.
     Healing,
+    /// Restored nodes meet absent ones and cold starts. No read may return the past. The seed also
+    /// chooses the nodes and the number of steps.
+    ColdStarts,
 }
 
 /// A bug that is planted on purpose.
@@ -247,6 +251,10 @@ pub enum Planted {
     HastyTruncations,
     /// The leader forgets that a filled copy only stands in, so it drops the absent one.
     ForgottenStandIns,
+    /// Any majority elects a leader, also that of a restored node and a long absent one.
+    TrustedColdStarts,
+    /// A node that knows of its restore trusts its disks, so the leader gives their partners up.
+    TrustedImages,
 }
 
 impl Planted {
@@ -301,6 +309,7 @@ impl Planted {
             Planted::ForgottenAnswers | Planted::IgnoredRanges => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             Planted::UncomparedDisks => Mode::Rollbacks,
+            Planted::TrustedColdStarts | Planted::TrustedImages => Mode::ColdStarts,
             Planted::AbandonedChanges | Planted::ForgottenHolds => Mode::Reverts,
             Planted::OutdatedFetches => Mode::Queues,
             Planted::HastyRemovals => Mode::Successors,
@@ -320,7 +329,7 @@ impl Planted {
             Mode::Deaths | Mode::SystemDisks => 3,
             Mode::RandomPrograms => 16,
             Mode::Healing => 8,
-            Mode::Reverts | Mode::Sectors => 1,
+            Mode::Reverts | Mode::Sectors | Mode::ColdStarts => 1,
             Mode::Concurrent
             | Mode::Linear
             | Mode::Lasting
@@ -457,6 +466,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::Queues
                 | Mode::Reverts
                 | Mode::Healing
+                | Mode::ColdStarts
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
@@ -491,6 +501,9 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         }
         if plan.mode == Mode::Reverts {
             reverts::shape(&mut options);
+        }
+        if plan.mode == Mode::ColdStarts {
+            cold_starts::shape(&mut options);
         }
 
         let mut world = World::new(&options).await?;
@@ -566,6 +579,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
         Mode::Reverts => reverts::run(world, plan.steps, faults).await?,
         Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults).await,
+        Mode::ColdStarts => return cold_starts::run(world, plan.seed, faults).await,
         Mode::Successors => successors::run(world, plan.steps, faults).await?,
         Mode::RandomPrograms => random_programs::run(world, plan.steps, faults).await?,
         Mode::Queues => queues::run(world, plan.steps, faults).await?,

@@ -11,6 +11,9 @@ use cluster::{
     BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, MemberList, Message,
     NodeId, PeerWatcher, ProposeError, Receiver, Transport, VecMap, View, watch,
 };
+use consensus::RunNote;
+use consensus::raft::RaftWire;
+use consensus::store::Saved;
 use std::sync::Arc;
 
 /// Puts a bug between a node and its cluster, if the bug belongs there.
@@ -20,6 +23,7 @@ pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn 
             bug @ (Planted::EndlessLease
             | Planted::UnseenImages
             | Planted::UncomparedDisks
+            | Planted::TrustedImages
             | Planted::NoGrowth),
         ) => Arc::new(Wrapped {
             bug,
@@ -42,14 +46,32 @@ pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn 
 /// Likewise between a node and the network.
 pub(super) fn transport(bug: Option<Planted>, inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
     match bug {
-        Some(bug @ (Planted::BlindPaths | Planted::StrandedRevokes)) => {
-            Arc::new(Wire { inner, bug })
-        }
+        Some(
+            bug @ (Planted::BlindPaths | Planted::StrandedRevokes | Planted::TrustedColdStarts),
+        ) => Arc::new(Wire { inner, bug }),
         _ => inner,
     }
 }
 
-/// A transport that hides broken paths, or whose first node stops answering about tokens.
+/// The note that a new process finds. The planted bug makes each start look like a mere restart.
+pub(super) fn run_note(
+    bug: Option<Planted>,
+    left: Option<RunNote>,
+    store: &Saved,
+) -> Option<RunNote> {
+    if bug == Some(Planted::TrustedColdStarts) {
+        return Some(RunNote::of(store));
+    }
+    left
+}
+
+fn is_testimony(channel: Channel, message: &Message) -> bool {
+    let decode = || postcard::from_bytes::<RaftWire>(&message.head);
+    channel == Channel::Raft && decode().is_ok_and(|wire| wire.is_testimony())
+}
+
+/// A transport that hides broken paths or restores, or whose first node stops answering about
+/// tokens.
 struct Wire {
     inner: Arc<dyn Transport>,
     bug: Planted,
@@ -60,6 +82,10 @@ impl Transport for Wire {
         self.inner.local()
     }
     fn send(&self, to: NodeId, channel: Channel, message: Message) {
+        if self.bug == Planted::TrustedColdStarts && is_testimony(channel, &message) {
+            return;
+        }
+
         let is_mute = self.bug == Planted::StrandedRevokes
             && self.local() == NodeId(1)
             && super::elapsed().as_secs() >= 20;
@@ -283,7 +309,7 @@ impl Cluster for Wrapped {
         self.inner.own_since()
     }
     fn is_restored(&self) -> bool {
-        self.inner.is_restored()
+        self.bug != Planted::TrustedImages && self.inner.is_restored()
     }
     fn lease_until(&self) -> Instant {
         if self.bug == Planted::EndlessLease {

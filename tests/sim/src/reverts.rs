@@ -328,6 +328,7 @@ impl<'a> Round<'a> {
         for node in (0..self.world.len()).filter(|node| *node != ahead) {
             self.world.start(node).await?;
         }
+        self.world.proceed_if_waiting(restored).await?;
         self.world.settled().await?;
         self.start_clients(&self.world.up())?;
         self.pause(WORK_MS_MAX).await;

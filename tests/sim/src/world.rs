@@ -361,7 +361,7 @@ impl World {
                 sickness: n.sickness.subscribe(),
             }),
             disks: std::mem::take(&mut n.on_disks),
-            run_note: n.run_note.clone(),
+            run_note: super::planted::run_note(self.planted, n.run_note.clone(), &n.backup),
             transport: super::planted::transport(
                 self.planted,
                 self.net.endpoint(n.id, Incarnation(n.lives)),
@@ -748,6 +748,7 @@ impl World {
         self.cover("power off");
         tracing::info!("fault: power off n{}", node + 1);
         self.end(node, true);
+        self.nodes[node].run_note = None;
         *self.nodes[node].host.boots.lock() += 1;
         *self.nodes[node].host.grants.lock() = Default::default();
         for device in self.nodes[node].bay.halves() {

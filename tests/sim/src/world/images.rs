@@ -5,6 +5,7 @@ use super::{Machine, World, WorldOptions};
 use crate::bay::Device;
 use cluster::member_list::MemberList;
 use cluster::{Cluster, Config, Incarnation};
+use consensus::shell::driver::ClusterNode;
 use consensus::store::{MemoryStore, Saved, Store};
 use node::report::status::ProblemCode;
 use std::collections::BTreeMap;
@@ -62,6 +63,15 @@ impl World {
         if self.is_up(node) {
             self.power_off(node);
         }
+        self.nodes[node].run_note = None;
+        self.restore_without_reboot(node, image);
+    }
+
+    /// Ends a node's daemon, and overwrites its state and its disks with an image.
+    pub(crate) fn restore_without_reboot(&mut self, node: usize, image: Image) {
+        if self.is_up(node) {
+            self.kill(node);
+        }
         self.cover("machine restored");
 
         let machine = &mut self.nodes[node];
@@ -81,6 +91,41 @@ impl World {
         for device in devices {
             self.bay(node).put(device);
         }
+    }
+
+    fn cluster_of(&self, node: usize) -> Option<&ClusterNode> {
+        Some(&self.nodes[node].process.as_ref()?.cluster)
+    }
+
+    /// Whether a node runs, and has a lease from a leader.
+    pub(crate) fn has_lease(&self, node: usize) -> bool {
+        self.cluster_of(node).is_some_and(Cluster::lease_valid)
+    }
+
+    /// Does what `pulsar proceed` does.
+    pub(crate) async fn proceed(&mut self, node: usize) -> Result<(), String> {
+        self.cover("proceed");
+        tracing::info!("n{} gets the command to proceed", node + 1);
+        let cluster = self.cluster_of(node).ok_or("the node is down")?;
+        let answer = cluster.proceed().await;
+        answer.map_err(|error| format!("n{} refuses to proceed: {error}", node + 1))
+    }
+
+    /// Waits until a node has a lease. If it waits for an absent one, the administrator claims that
+    /// this one has nothing newer.
+    pub(crate) async fn proceed_if_waiting(&mut self, node: usize) -> Result<(), String> {
+        let is_decided = |world: &World| {
+            let wait = world
+                .cluster_of(node)
+                .and_then(|own| own.findings().cold_start);
+            world.has_lease(node) || wait.is_some_and(|wait| wait.has_majority)
+        };
+        self.until("a node serves, or says why not", is_decided)
+            .await?;
+        if self.has_lease(node) {
+            return Ok(());
+        }
+        self.proceed(node).await
     }
 
     /// A node that stays out, because its history differs from that of a side with a leader.
