@@ -171,7 +171,14 @@ pub enum Order {
         /// The snapshot's name.
         snapshot: String,
     },
-    /// The same for a restore, which also keeps an administrator from deleting it. The daemon
+    /// Fail if a program locks, writes or runs one of some files, which a restore would replace.
+    RequireUnused {
+        /// The file system.
+        fs: String,
+        /// The files.
+        files: std::collections::BTreeSet<fs::Ino>,
+    },
+    /// Like `Hold`, for a restore, so that no administrator deletes the snapshot. The daemon
     /// closes its end after the release. The answer is a warning, or empty.
     HoldForRestore {
         /// The file system.

@@ -38,7 +38,7 @@ pub use changes::{without_damaged, without_rescued};
 pub use link::{Address, RECEIVER};
 
 use crate::commands::Commands;
-use crate::control::transfer::{Order, Wish};
+use crate::control::transfer::{BesidePrograms, Order, Wish};
 use cluster::config::{Expiry, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
 use fs::FileSystem;
 use fs::transfer::Request;
@@ -374,6 +374,11 @@ impl Commands {
                 .hold_for_restore(snapshot, socket(fd)?)
                 .await
                 .map(Answer::done),
+            Order::RequireUnused { fs, files } => open(fs)
+                .await?
+                .require_no_users(files, BesidePrograms::Refuse)
+                .await
+                .map(|()| Answer::done("")),
             Order::LastRevert { fs } => {
                 let revert = open(fs).await?.fs.disk().last_revert();
                 report(TransferReport::LastRevert(revert.epoch))

@@ -142,7 +142,8 @@ impl Opened {
         }
 
         meter.set("looking for programs that use the files", 0, 0);
-        self.require_no_users(&plan, order.beside_programs).await?;
+        self.require_no_users(&plan.changed_files(), order.beside_programs)
+            .await?;
         Ok(plan)
     }
 

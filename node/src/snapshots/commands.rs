@@ -212,7 +212,11 @@ impl Node {
         let user =
             |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
         let users_of = |number| {
-            let mut users = VecSet::from_iter(retention.work_on(number).map(user));
+            // The record of a restore says more than the hold that a dead daemon has left.
+            let counts = |(life, work): &(Life, Work)| {
+                *work != Work::RestoreCommand || !config.has_ended(*life)
+            };
+            let mut users = VecSet::from_iter(retention.work_on(number).filter(counts).map(user));
             users.extend(restores::holders_of(&config, id, number));
             users.to_vec()
         };

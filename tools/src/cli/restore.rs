@@ -4,8 +4,10 @@
 //! a receiver out meanwhile.
 
 mod hold;
+mod unused;
 
 pub(super) use hold::SourceHold;
+pub(super) use unused::require_unused;
 
 use super::cluster::CHANGE;
 use super::consent::Consent;

@@ -7,7 +7,7 @@
 
 use crate::control::transfer::BesidePrograms;
 use crate::transfer::Opened;
-use fs::restore::Plan;
+use fs::Ino;
 use node::failure::{Outcome, bail};
 use node::report::users::FileUser;
 use std::collections::BTreeSet;
@@ -20,15 +20,19 @@ const USERS_SHOWN: usize = 8;
 const PATH_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl Opened {
-    /// Fails if a program relies on a file that a plan changes, or some node cannot tell.
-    pub(super) async fn require_no_users(&self, plan: &Plan, rule: BesidePrograms) -> Outcome<()> {
+    /// Fails if a program relies on one of these files, or some node cannot tell.
+    pub(in crate::transfer) async fn require_no_users(
+        &self,
+        files: &BTreeSet<Ino>,
+        rule: BesidePrograms,
+    ) -> Outcome<()> {
         let or_force = match rule {
             BesidePrograms::Refuse => ", or add --force to restore beneath them",
             BesidePrograms::RefuseForStream => "",
             BesidePrograms::Proceed => return Ok(()),
         };
 
-        let census = self.node.users_of(self.id, &plan.changed_files()).await;
+        let census = self.node.users_of(self.id, files).await;
         if !census.users.is_empty() {
             bail!(
                 "the restore would change files that programs use: {}. Nothing was changed; stop \

@@ -2,7 +2,7 @@
 
 use super::{Which, of_claim, only_volume, removed, resolve};
 use crate::cli::consent::Consent;
-use crate::cli::restore::SourceHold;
+use crate::cli::restore::{SourceHold, require_unused};
 use node::failure::{Outcome, bail};
 use node::report::size::human;
 use volumes::{Handle, Name, Volumes};
@@ -48,14 +48,16 @@ impl Gone {
         volumes: &Volumes,
         no_save: bool,
         yes: bool,
+        force: bool,
     ) -> Outcome<()> {
         let Gone {
             name,
             snapshot,
             successor,
         } = self;
-        // An older daemon does no harm here, because a failed copy leaves all as it was.
-        let _hold = SourceHold::take(place, name.fs(), &snapshot, true)?;
+        // A new volume replaces nothing, so an older daemon does no harm there.
+        let is_forced = force || successor.is_none();
+        let _hold = SourceHold::take(place, name.fs(), &snapshot, is_forced)?;
         let Some(successor) = successor else {
             if !volumes.recreate(&name, &snapshot)? {
                 bail!("a volume {name} exists, and stays as it is; see 'pulsar volume list'");
@@ -82,6 +84,10 @@ impl Gone {
         Consent { yes }.obtain(&[change, present.into()])?;
 
         super::require_unmounted(place, &successor)?;
+        if !force {
+            let dir = volumes.path(&Handle::Volume(successor.clone()))?;
+            require_unused(place, successor.fs(), &dir)?;
+        }
         let saved = volumes.refill(&successor, &past)?;
         say!("the volume {successor} has the files of {past}");
         if no_save {

@@ -394,7 +394,9 @@ pub(super) fn run(place: &DaemonChoice, command: VolumeCommand) -> Outcome<u8> {
             let snapshot = volume.snapshot_name(volumes, &snapshot)?;
             removed::suggest_undelete(volumes, &volume.text);
             if let Some(gone) = Gone::find(volumes, &volume, &snapshot)? {
-                return gone.restore(place, volumes, no_save, yes).map(|()| 0);
+                return gone
+                    .restore(place, volumes, no_save, yes, force)
+                    .map(|()| 0);
             }
 
             let name = volume.name(volumes)?;

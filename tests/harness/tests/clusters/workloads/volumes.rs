@@ -430,6 +430,11 @@ fn snapshots_bring_removed_claims_back() {
     // A StatefulSet makes its claim again at once.
     on("volume remove first --yes");
     claim("second");
+    let written = path(&cluster, 1, "second").join("second");
+    let writer = std::fs::File::options().append(true).open(written);
+    let restore = words("volume restore app/db one --yes");
+    refused(&cluster, 1, &restore, "second open for writing");
+    drop(writer);
     on("volume restore app/db one");
     assert_eq!(
         inside("second", "ls; ls ../../before-restore-*/data"),
