@@ -30,6 +30,7 @@ mod node;
 mod notice;
 mod outlook;
 mod peers;
+pub mod planted;
 mod programs;
 pub mod questions;
 mod quotas;

@@ -325,6 +325,7 @@ async fn start_node(
             .unwrap_or_default()
     });
     sld::shell::hold::obey(settings.control.with_extension("hold"));
+    node::planted::obey(settings.control.clone());
     let state_files = StateFiles::of(settings);
     let unreadable = || "cannot read what the previous daemon has left".to_owned();
     let boot_dir = state_files.this_boot().context(unreadable)?;

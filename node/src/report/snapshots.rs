@@ -1,7 +1,8 @@
 //! The orders and the reports of `pulsar snapshot`.
 
 use cluster::config::{
-    Schedule, ScopedSchedule, Snapshot, SnapshotPoint, SnapshotScope, Snapshots, TimeOfDay,
+    Schedule, ScheduleEdit, ScopedSchedule, Snapshot, SnapshotPoint, SnapshotScope, Snapshots,
+    TimeOfDay,
 };
 use cluster::{FsId, VecSet};
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,9 @@ pub enum SnapshotOrder {
     RemoveSchedule(Vec<String>),
     /// Accept the state that the interrupted restores from these snapshots have left.
     Acknowledge(Vec<String>),
+    /// Set a schedule, or pause one for some directories, unless it has changed since the client
+    /// has read it.
+    EditSchedule(ScheduleEdit),
 }
 
 /// The snapshots of a file system.

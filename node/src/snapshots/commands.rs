@@ -4,13 +4,14 @@ use super::scopes::{normal_paths, sort_paths};
 use super::{restores, schedule};
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, find_fs, tell};
+use crate::planted::{self, Bug};
 use crate::report::answer::Answer;
 use crate::report::size::human;
 use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, names_of, select};
 use crate::report::status::{BLOCK, SCHEMA_VERSION, node_name};
 use cluster::config::{
-    Config, Expiry, Level, Life, Origin, RetentionCommand, Schedule, ScopedSchedule, Snapshot,
-    SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Title, Work,
+    Config, Expiry, Level, Life, Origin, RetentionCommand, Schedule, ScheduleEdit, ScopedSchedule,
+    Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Title, Work,
 };
 use cluster::ids::hex;
 use cluster::{FsId, VecSet};
@@ -115,7 +116,7 @@ impl Node {
                     .await
             }
             SnapshotOrder::ScheduleScoped(schedule) => self
-                .set_scoped_schedule(fs, schedule, answers)
+                .set_scoped_schedule(fs, schedule, None, answers)
                 .await
                 .map(Answer::done),
             SnapshotOrder::RemoveSchedule(paths) => self
@@ -132,11 +133,15 @@ impl Node {
                 .map(Answer::done),
             SnapshotOrder::Schedule(None) => self.pause_schedule(fs).await.map(Answer::done),
             SnapshotOrder::Schedule(Some(schedule)) => self
-                .set_schedule(fs, schedule, None)
+                .set_schedule(fs, schedule, None, None)
                 .await
                 .map(Answer::done),
             SnapshotOrder::ScheduleAt(schedule, at) => self
-                .set_schedule(fs, schedule, Some(at))
+                .set_schedule(fs, schedule, Some(at), None)
+                .await
+                .map(Answer::done),
+            SnapshotOrder::EditSchedule(edit) => self
+                .edit_schedule(fs, edit, answers)
                 .await
                 .map(Answer::done),
             SnapshotOrder::Hold { names, tag } => {
@@ -287,6 +292,13 @@ impl Node {
     ) -> Outcome<String> {
         let (id, fs) = self.filesystem_until_revert(name).await?;
         let numbers = find(name, self.config().snapshots_of(id), names)?;
+        if planted::is(Bug::DeletionIgnoresRestores) {
+            let deletion = SnapshotCommand::Delete(numbers);
+            return self
+                .change_snapshots(id, deletion)
+                .await
+                .map(|()| "deleted".into());
+        }
         self.require_no_restore(id, &numbers).await?;
 
         // Another command may have deleted one of them meanwhile.
@@ -444,11 +456,56 @@ impl Node {
         })
     }
 
+    async fn edit_schedule(
+        self: &Arc<Self>,
+        name: &str,
+        mut edit: ScheduleEdit,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        edit.new.paths = normal_paths(&edit.new.paths);
+        edit.new.at.take_if(|at| *at == TimeOfDay::default());
+        let new = edit.new.clone();
+        if !new.paths.is_empty() {
+            return self
+                .set_scoped_schedule(name, new, Some(edit), answers)
+                .await;
+        }
+
+        let at = new.at.unwrap_or_default();
+        let old_at = edit.seen.clone().map(|seen| seen.at).unwrap_or_default();
+        let new_at = (at != old_at).then_some(at);
+        self.set_schedule(name, new.schedule, new_at, Some(edit))
+            .await
+    }
+
+    /// Proposes the change of a schedule. With an `edit`, it undoes no change of another node.
+    async fn store_schedule(
+        &self,
+        id: FsId,
+        mut command: RetentionCommand,
+        edit: Option<ScheduleEdit>,
+    ) -> Outcome<()> {
+        let config = self.config();
+        match edit {
+            Some(edit) if config.level >= Level::GUARDS => {
+                command = RetentionCommand::EditSchedule(Box::new(edit));
+            }
+            // For rc.4: its log cannot compare, so a change from the last moment can still get
+            // lost.
+            Some(edit) => config
+                .admit_schedule_edit(id, &edit)
+                .map_err(Failure::new)?,
+            None => {}
+        }
+        self.change_retention(id, command).await
+    }
+
     async fn set_schedule(
         self: &Arc<Self>,
         name: &str,
         schedule: Schedule,
         at: Option<TimeOfDay>,
+        edit: Option<ScheduleEdit>,
     ) -> Outcome<String> {
         let (id, _) = self.filesystem(name).await?;
         require_numbers(&self.config(), id, &[], schedule)?;
@@ -463,7 +520,7 @@ impl Node {
             self.change_snapshots(id, SnapshotCommand::Schedule(Some(schedule)))
                 .await?;
         } else {
-            self.change_retention(id, RetentionCommand::Schedule(schedule, at))
+            self.store_schedule(id, RetentionCommand::Schedule(schedule, at), edit)
                 .await?;
         }
 
@@ -494,6 +551,7 @@ impl Node {
         self: &Arc<Self>,
         name: &str,
         mut new: ScopedSchedule,
+        edit: Option<ScheduleEdit>,
         answers: &Answers,
     ) -> Outcome<String> {
         let (id, fs) = self.filesystem(name).await?;
@@ -507,7 +565,7 @@ impl Node {
         let command = RetentionCommand::SetScopedSchedule(new.clone());
         self.require(Level::SCOPES).await?;
         if new.is_paused {
-            self.change_retention(id, command).await?;
+            self.store_schedule(id, command, edit).await?;
             return Ok(format!(
                 "{subject} is paused: it takes and deletes no snapshots until --on"
             ));
@@ -527,8 +585,11 @@ impl Node {
         if needed.is_empty() {
             needed.clone_from(&new.paths);
         }
-        drop(self.find_scope(name, &needed, &mut tell(answers)).await??);
-        self.change_retention(id, command).await?;
+
+        // The scope keeps its quotas from removal, until the schedule itself does that.
+        let scope = self.find_scope(name, &needed, &mut tell(answers)).await??;
+        self.store_schedule(id, command, edit).await?;
+        drop(scope);
 
         let text = format!("{subject} {}", keeps(new.schedule, new.at.as_ref()));
         if self.config().snapshots_of(id).sites.is_read_only() {

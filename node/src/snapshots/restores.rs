@@ -11,6 +11,7 @@ pub(crate) use tagged::interrupted_sources as interrupted_by_tags;
 
 use crate::failure::{Failure, Outcome, bail};
 use crate::node::{NEWS_TIME_MAX, Node};
+use crate::planted::{self, Bug};
 use crate::report::snapshots::names_of;
 use crate::report::status::node_name;
 use cluster::config::{
@@ -133,7 +134,7 @@ impl Node {
         path: String,
         progress: Progress<'_>,
     ) -> Outcome<RestoreGuard> {
-        let record = RestoreRecord {
+        let mut record = RestoreRecord {
             id: RestoreId(self.host.random()),
             life: self.config().life_of(self.cluster.local()),
             source,
@@ -141,6 +142,9 @@ impl Node {
             saved: VecSet::new(),
             has_stopped: false,
         };
+        if planted::is(Bug::RestoresOverlap) {
+            record.path = format!("/{:?}", record.id);
+        }
 
         let began = Instant::now();
         let tagged = loop {

@@ -5,10 +5,12 @@
 use super::super::{DaemonChoice, leave, time_of_day};
 use super::{carry_out, list, paths};
 use clap::Args;
-use cluster::config::{Schedule, ScopedSchedule, SnapshotPoint, TimeOfDay};
+use cluster::config::{
+    Schedule, ScheduleEdit, SchedulePeriods, ScopedSchedule, SnapshotPoint, TimeOfDay,
+};
 use cluster::shell::clock::unix_seconds;
 use node::Periods;
-use node::failure::{Outcome, bail};
+use node::failure::{Cause, Outcome, bail};
 use node::report::names::shell_word;
 use node::report::snapshots::{SnapshotList, SnapshotOrder};
 use std::io::IsTerminal;
@@ -123,14 +125,37 @@ fn seen_by(list: &SnapshotList, paths: &[String]) -> SnapshotList {
     seen
 }
 
-/// The order that gives the schedule with these paths its periods.
-fn scoped_order(paths: Vec<String>, periods: Periods, is_paused: bool) -> SnapshotOrder {
-    SnapshotOrder::ScheduleScoped(ScopedSchedule {
+/// Gives the schedule with these paths its periods, unless it has changed since the `list`.
+fn store(
+    place: &DaemonChoice,
+    args: &ScheduleArgs,
+    list: &SnapshotList,
+    paths: Vec<String>,
+    periods: Periods,
+) -> Outcome<()> {
+    let seen = present(list).map(|Periods { schedule, at }| SchedulePeriods { schedule, at });
+    let new = ScopedSchedule {
         paths,
         schedule: periods.schedule,
         at: Some(periods.at),
-        is_paused,
-    })
+        is_paused: args.off,
+    };
+    let edit = ScheduleEdit {
+        seen,
+        new: new.clone(),
+    };
+    match carry_out(place, args.fs.clone(), SnapshotOrder::EditSchedule(edit)) {
+        Err(failure) if failure.cause == Some(Cause::UnknownRequest) => {}
+        result => return result,
+    }
+
+    // For rc.4: its daemon runs until somebody restarts it, and knows no edits.
+    let order = match args.at.clone() {
+        _ if !new.paths.is_empty() => SnapshotOrder::ScheduleScoped(new),
+        Some(at) => SnapshotOrder::ScheduleAt(new.schedule, at),
+        None => SnapshotOrder::Schedule(Some(new.schedule)),
+    };
+    carry_out(place, args.fs.clone(), order)
 }
 
 /// The schedule, even if it is paused.
@@ -183,7 +208,7 @@ pub(super) fn run(place: &DaemonChoice, args: ScheduleArgs) -> Outcome<()> {
             let dirs = paths.join(", ");
             bail!("{fs} has no schedule for {dirs}; see 'pulsar snapshot schedule {fs}'");
         };
-        return carry_out(place, args.fs, scoped_order(paths, periods, true));
+        return store(place, &args, &list, paths, periods);
     }
     if !args.changes_anything() {
         let mut lines = if paths.is_empty() {
@@ -232,12 +257,10 @@ pub(super) fn run(place: &DaemonChoice, args: ScheduleArgs) -> Outcome<()> {
         }
     }
 
-    match args.at {
-        _ if args.dry_run => Ok(()),
-        _ if !paths.is_empty() => carry_out(place, args.fs, scoped_order(paths, new, false)),
-        Some(at) => carry_out(place, args.fs, SnapshotOrder::ScheduleAt(new.schedule, at)),
-        None => carry_out(place, args.fs, SnapshotOrder::Schedule(Some(new.schedule))),
+    if args.dry_run {
+        return Ok(());
     }
+    store(place, &args, &list, paths, new)
 }
 
 /// A line for each schedule of a file system.
