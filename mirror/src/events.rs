@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "event")]
 pub enum MirrorEvent {
-    /// A copy of a block was damaged and has been rewritten from a good one.
+    /// A copy of a block was damaged, has been rewritten from a good one, and is readable again.
     Repaired {
         /// The repaired block.
         block: BlockNo,
@@ -16,6 +16,13 @@ pub enum MirrorEvent {
         disk: DiskId,
         /// A description of the damage.
         what: String,
+    },
+    /// A disk has accepted the repair of some blocks, and still cannot read them.
+    Worn {
+        /// The worn disk.
+        disk: DiskId,
+        /// The number of these blocks.
+        blocks: u64,
     },
     /// Tags of a disk could not be read. Their blocks count as damaged, and are repaired from other
     /// copies.
@@ -206,7 +213,7 @@ pub struct MirrorStatus {
     pub groups_waiting: u64,
     /// The node's logical clock.
     pub clock: u64,
-    /// Number of copies of blocks repaired since the start.
+    /// Number of copies of blocks repaired on its disks since the start.
     pub repaired: u64,
     /// Number of blocks found damaged on all copies since the start.
     pub corrupt: u64,

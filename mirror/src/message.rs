@@ -271,6 +271,9 @@ pub(crate) enum Request {
         region: u32,
         depth: InspectionDepth,
     },
+    /// Waits until the disk has read its repairs back, and asks which of these blocks have failed.
+    /// It needs `Level::GUARDS`. Reply: `Worn`.
+    ReadBack { mirror: MirrorId, blocks: Vec<u32> },
 }
 
 /// How much of a region a server reads for [`Request::Inspect`].
@@ -452,6 +455,8 @@ pub(crate) enum Reply {
         /// The blocks whose contents do not match their tags.
         damaged: Vec<u32>,
     },
+    /// The blocks that the disk cannot read even after their repair.
+    Worn(Vec<u32>),
 }
 
 /// A request or a reply, as it is sent.

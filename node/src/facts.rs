@@ -206,6 +206,7 @@ impl Node {
             scrub_age_s: self.scrub_age_s(status),
             scrub_overdue: self.is_scrub_overdue(status),
             scrub_paused: status.scrub.is_paused,
+            worn_blocks: status.scrub.worn_blocks(),
             errors: Some(status.errors),
             buffered: status.buffered,
             idle_s: self.idle_s(status.disk),

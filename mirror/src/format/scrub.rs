@@ -60,6 +60,10 @@ pub struct ScrubRecord {
     verified_s: u64,
     /// The first order for this disk. A new or upgraded disk is not overdue at once.
     watched_s: u64,
+    /// The blocks that repairs have left unreadable since the last scrub began.
+    worn: u64,
+    /// The number from before that. It counts until the scrub has finished.
+    worn_before: u64,
 }
 
 impl ScrubRecord {
@@ -113,6 +117,7 @@ impl ScrubRecord {
                 begun_s: now_s,
                 verified_s: self.verified_s,
                 watched_s: self.watched_s,
+                worn_before: self.worn_blocks(),
                 ..ScrubRecord::default()
             };
         }
@@ -121,6 +126,18 @@ impl ScrubRecord {
     pub(crate) fn finish(&mut self) {
         self.phase = Phase::Finished;
         self.verified_s = self.begun_s;
+        self.worn_before = 0;
+    }
+
+    /// Notes the number of worn blocks that this process knows.
+    pub(crate) fn note_worn(&mut self, count: u64) {
+        self.worn = self.worn.max(count);
+    }
+
+    /// The number of blocks that the disk could not read even after their repair. Only a whole scrub
+    /// lowers it.
+    pub fn worn_blocks(&self) -> u64 {
+        self.worn.max(self.worn_before)
     }
 
     /// The beginning of the last finished scrub. The disk has read all its data since.
@@ -148,6 +165,8 @@ impl ScrubRecord {
             self.begun_s,
             self.verified_s,
             self.watched_s,
+            self.worn,
+            self.worn_before,
         ];
         words.into_iter().flat_map(u64::to_le_bytes).collect()
     }
@@ -170,6 +189,8 @@ impl ScrubRecord {
             begun_s: word(7),
             verified_s: word(8),
             watched_s: word(9),
+            worn: word(10),
+            worn_before: word(11),
         }
     }
 }

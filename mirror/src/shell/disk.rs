@@ -24,6 +24,7 @@ mod mend;
 pub(crate) mod open;
 mod probes;
 mod queue;
+mod read_back;
 pub(crate) mod reader;
 mod reads;
 pub(super) mod summary;
@@ -47,6 +48,7 @@ use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, watch};
 use elevator::Elevator;
 use parking_lot::Mutex;
 use queue::{Batch, Queue, Work, is_crowded};
+pub(crate) use read_back::Rewritten;
 use reads::Streaming;
 pub(crate) use reads::{ReadEffort, Unread};
 use std::collections::VecDeque;
@@ -122,6 +124,10 @@ pub(crate) enum News {
     Faulted { why: String },
     /// The tags of these blocks of the data area cannot be read, so the blocks are damaged.
     TagsLost { blocks: Range<Addr>, why: String },
+    /// The device has returned a block that a repair has written.
+    Repaired(Rewritten),
+    /// It cannot read this many such blocks.
+    Worn { blocks: u64 },
 }
 
 pub(crate) type OnNews = Box<dyn Fn(News) + Send + Sync>;
@@ -146,6 +152,7 @@ pub(crate) struct Disk {
     pub save_due: Notify,
     /// Held by the repair of suspect blocks, and by a scrub that wants to count its own findings.
     pub repairing: tokio::sync::Mutex<()>,
+    unverified: read_back::SharedUnverified,
     /// Held from the creation of a label until it is written.
     labelling: Arc<tokio::sync::Mutex<()>>,
     /// Held while a stream's tags are read ahead.
@@ -226,6 +233,7 @@ impl Disk {
             scrub: watch::Sender::new(core.label().scrub),
             save_due: Notify::new(),
             repairing: tokio::sync::Mutex::new(()),
+            unverified: Arc::default(),
             appending: Arc::default(),
             core: Mutex::new(core),
             queue: Mutex::new(Queue::default()),
@@ -259,6 +267,7 @@ impl Disk {
         tasks.spawn(Arc::clone(&disk).run_committer());
         tasks.spawn(Arc::clone(&disk).run_checkpointer());
         tasks.spawn(Arc::clone(&disk).run_discarder());
+        tasks.spawn(Arc::clone(&disk).run_read_back());
         disk
     }
 
@@ -377,6 +386,7 @@ impl Disk {
         if matches!(incoming.head.mode, WriteMode::Repair { .. }) {
             self.device.errors.lock().damaged += 1;
         }
+        let done = self.reading_back(&incoming, done);
         queue.work.push_back(Work::Log(incoming, done));
         drop(queue);
         // The task `run_committer` takes the group in its next batch, and `commit` calls `done`.

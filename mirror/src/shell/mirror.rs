@@ -501,6 +501,15 @@ impl Mirror {
                         .send(MirrorEvent::DiskFaulted { disk: id, why });
                     tasks.spawn(async move { server.report_fault(id).await });
                 }
+                News::Repaired(block) => {
+                    if let Some(client) = client.upgrade() {
+                        bad_sectors::report_repair(&client, id, block);
+                    }
+                }
+                News::Worn { blocks } => {
+                    tracing::error!("{id} cannot read {blocks} blocks, even after their repair");
+                    let _ = server.events.send(MirrorEvent::Worn { disk: id, blocks });
+                }
                 News::TagsLost { blocks, why } => {
                     let _ = server.events.send(MirrorEvent::TagsLost {
                         disk: id,
@@ -770,6 +779,16 @@ impl Mirror {
                 &Mutex::default(),
             )
             .await;
+        })
+    }
+
+    /// Waits until this node's disks have read their repairs back, so that `status` counts them.
+    pub fn until_repairs_are_read_back(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            for (_, disk) in self.server.disks() {
+                // `status` shows a disk that has failed.
+                let _ = disk.until_read_back().await;
+            }
         })
     }
 

@@ -683,6 +683,9 @@ impl Server {
             Request::ReadOlder { mirror, blocks } => {
                 return super::repairs::older::answer(&copy(mirror)?, &blocks).await;
             }
+            Request::ReadBack { mirror, blocks } => {
+                answers::read_back(&copy(mirror)?, blocks).await?
+            }
             Request::Inspect {
                 mirror,
                 region,

@@ -1,5 +1,5 @@
-//! Sectors of a [`SimDisk`] that go bad. Each stays bad until it is written again, as on a drive
-//! that replaces it with a spare.
+//! Sectors of a [`SimDisk`] that go bad. Most stay bad until they are written again, as on a drive
+//! that replaces them with spares.
 //!
 //! Excludes: faults of whole disks and of single calls ([`Fault`](super::Fault)).
 
@@ -18,6 +18,8 @@ pub enum Decay {
     /// Each read that touches it fails after this time. A rotating disk serves no other call
     /// meanwhile.
     SlowError(Duration),
+    /// Like `Error`, but no write cures it, because the drive has no spare left.
+    Worn,
     /// It reads as zeros.
     Zeros,
     /// It reads as random bytes.
@@ -64,14 +66,16 @@ impl BadSectors {
 
     pub(super) fn fail_read(&self, blocks: Range<u64>) -> bool {
         let mut touched = self.all.range(blocks);
-        touched.any(|(_, decay)| matches!(decay, Decay::Error | Decay::SlowError(_)))
+        touched.any(|(_, decay)| matches!(decay, Decay::Error | Decay::SlowError(_) | Decay::Worn))
     }
 }
 
 impl State {
     /// Heals a block that is about to get new contents, and remembers its present ones.
     pub(super) fn before_write(&mut self, block: u64, new: &Bytes) {
-        self.bad.all.remove(&block);
+        if self.bad.all.get(&block) != Some(&Decay::Worn) {
+            self.bad.all.remove(&block);
+        }
         if self.bad.old_contents.is_none() {
             return;
         }
@@ -95,7 +99,7 @@ impl SimDisk {
     /// Makes a sector bad until it is written again.
     pub fn spoil(&self, block: u64, decay: Decay) {
         match decay {
-            Decay::Error | Decay::SlowError(_) => {}
+            Decay::Error | Decay::SlowError(_) | Decay::Worn => {}
             Decay::Zeros => self.poke(block, zero()),
             Decay::Garbage => self.poke(block, self.garbage()),
             Decay::OldContents => self.poke(block, self.old_contents(block)),

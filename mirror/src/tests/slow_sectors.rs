@@ -201,3 +201,36 @@ async fn a_bad_sector_stops_no_growth() {
     device.inject(Fault::ReadError(added.tags_start()));
     disk.grow(10_000).await.unwrap();
 }
+
+fn worn_blocks(world: &World) -> u64 {
+    world.nodes[&1].1.status().disks[0].scrub.worn_blocks()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_readable_blocks_count_as_repaired() {
+    let world = filled(2, Level::OWN).await;
+    let home = spoil(&world, 50, Decay::Worn);
+    for _ in 0..2 {
+        let report = scrub(&world).await;
+        assert_eq!((report.repaired, report.unrepaired), (0, 1));
+        assert_eq!(worn_blocks(&world), 1);
+    }
+    assert_eq!(world.nodes[&1].1.status().repaired, 0);
+
+    world.disks[&1].spoil(home, Decay::Error);
+    assert_eq!(scrub(&world).await.repaired, 1);
+    assert_eq!(worn_blocks(&world), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_reveals_a_worn_disk() {
+    let mut world = filled(2, Level::OWN).await;
+    spoil(&world, 50, Decay::Worn);
+    assert!(can_read(&world, 50..51).await);
+    eventually(|| worn_blocks(&world) == 1).await;
+
+    sleep(Duration::from_secs(1)).await;
+    world.blackout(&mut Rng::new(1)).await;
+    world.in_sync().await;
+    assert_eq!(worn_blocks(&world), 1);
+}

@@ -175,6 +175,9 @@ pub struct DiskFacts {
     /// Whether the administrator has paused its scrubs.
     #[serde(default)]
     pub scrub_paused: bool,
+    /// The number of blocks that it cannot read even after their repair.
+    #[serde(default)]
+    pub worn_blocks: u64,
     /// The errors since its daemon started.
     pub errors: Option<DiskErrors>,
     /// Whether it uses the page cache, because its storage refuses direct I/O.

@@ -127,6 +127,12 @@ fn tell(report: &MirrorEvent) -> Option<News> {
         | MirrorEvent::ResyncStarted { .. }
         | MirrorEvent::ResyncProgress { .. }
         | MirrorEvent::ResyncFinished { .. } => None,
+        MirrorEvent::Worn { disk, blocks } => {
+            let text = format!(
+                "disk {disk} cannot read {blocks} of its blocks even after their repair; replace it"
+            );
+            Some((Kind::Repair, true, text.into()))
+        }
         MirrorEvent::TagsLost { disk, blocks, why } => {
             let text = format!(
                 "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); the cluster \

@@ -302,6 +302,7 @@ impl WritableDisks {
             );
             report.lines.insert(0, line);
         }
+        self.mirror.until_repairs_are_read_back().await;
         if let copies @ 1.. = self.mirror.status().repaired {
             report.lines.insert(
                 0,

@@ -141,7 +141,7 @@ impl Client {
 
         let repairs = repairs_of_read(&all, view.epoch());
         if !repairs.is_empty() {
-            Box::pin(inquiry.repair(repairs)).await;
+            Box::pin(inquiry.replace(repairs)).await;
         }
 
         let mut good = Vec::with_capacity(wanted.len());

@@ -2,18 +2,17 @@
 //!
 //! Excludes: the judgement (`repairs::verdict`).
 
-use crate::api::Version;
+use crate::api::{REGION_BLOCKS, Version};
 use crate::contents::singles;
-use crate::events::{MirrorEvent, show};
 use crate::format::Digest;
-use crate::message::{Damage, FoundBlock, Reply, Request, WriteHead, WriteMode, Writer};
+use crate::message::{Damage, FoundBlock, InspectionDepth, Reply, Request, WriteHead, WriteMode, Writer};
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, check_found};
 use crate::shell::client::{Client, Source, digests_of};
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
-use cluster::{BlockNo, BoxFuture, DiskId, MirrorId, View};
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use cluster::config::Level;
+use cluster::{BoxFuture, DiskId, MirrorId, View};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
 /// The reason for reading blocks. It decides how many copies must answer.
@@ -193,33 +192,27 @@ impl Inquiry<'_> {
         Some(equal.map(|((index, _), _)| *index).collect())
     }
 
-    /// Overwrites bad copies with good ones, and reports that. Returns the replacements that are
-    /// durable.
-    pub(crate) async fn repair(&self, replacements: Vec<Replacement>) -> Vec<Replacement> {
-        let done = self.replace(replacements).await;
-        for Replacement { disk, bad, block } in &done {
-            let what = match (*bad, block.slot.version) {
-                (_, Version(0)) => "the tag of an unused block was damaged".to_owned(),
-                (Version(0), good) => format!("the tag of version {} was lost", show(good)),
-                (bad, good) => {
-                    format!(
-                        "version {} was damaged, replaced by {}",
-                        show(bad),
-                        show(good)
-                    )
-                }
-            };
-            let block = BlockNo::new(self.mirror, block.slot.index);
-            tracing::warn!("repaired block {block} on {disk}: {what}");
-
-            self.client.repaired.fetch_add(1, Ordering::Relaxed);
-            let _ = self.client.events.send(MirrorEvent::Repaired {
-                block,
-                disk: *disk,
-                what,
-            });
+    /// Returns those of some replaced blocks that their disk still cannot read. `None` if it does
+    /// not answer.
+    pub(crate) async fn read_back(&self, disk: DiskId, blocks: Vec<u32>) -> Option<Vec<u32>> {
+        let mirror = self.mirror;
+        if self.view.config.level < Level::GUARDS {
+            return self.read_regions_back(disk, blocks).await;
         }
-        done
+        match self.ask(disk, Request::ReadBack { mirror, blocks }).await? {
+            (Reply::Worn(worn), _) => Some(worn),
+            _ => None,
+        }
+    }
+
+    /// For rc.4: its disks read back only whole regions.
+    async fn read_regions_back(&self, disk: DiskId, blocks: Vec<u32>) -> Option<Vec<u32>> {
+        let mut worn = Vec::new();
+        for region in BTreeSet::from_iter(blocks.iter().map(|index| index / REGION_BLOCKS)) {
+            let (_, damaged) = self.inspect(disk, region, InspectionDepth::Contents).await?;
+            worn.extend(damaged.into_iter().filter(|index| blocks.contains(index)));
+        }
+        Some(worn)
     }
 
     /// Sends all replacements at once, so that they share flushes. Returns those that have become

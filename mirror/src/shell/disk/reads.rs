@@ -80,7 +80,7 @@ impl Disk {
     /// Reads one block. If the read fails, tests whether only this sector is bad or the whole disk
     /// has dropped out, and reads again. A disk that fails the test is faulted, so the caller must
     /// check for that.
-    async fn read_one(&self, at: u64) -> io::Result<Bytes> {
+    pub(super) async fn read_one(&self, at: u64) -> io::Result<Bytes> {
         let device = self.device.segmented();
         let first = device.read(at, 1).await;
         if first.is_ok() || device.has_failed_twice(at) {

@@ -32,7 +32,8 @@ impl Disk {
             }
 
             if data.contains(&at) {
-                with_data.push(at - data.start);
+                let addr = at - data.start;
+                with_data.extend((!self.is_worn(addr)).then_some(addr));
             } else if !tags.contains(&at) {
                 // Only a move of the front reads these blocks, and it can do without them. The
                 // device remembers the result, so the next move will not stall here.
@@ -73,10 +74,6 @@ impl Disk {
     /// Lets the next read try the blocks again that have failed for good.
     pub(crate) fn retry_bad_sectors(&self) {
         self.device.segmented().reader.suspects().allow_retries();
-    }
-
-    /// Starts a checkpoint. A repair lies in the log until then, and its sector stays bad.
-    pub(crate) fn write_home_soon(&self) {
-        self.checkpoint.notify_one();
+        self.retry_worn_blocks();
     }
 }

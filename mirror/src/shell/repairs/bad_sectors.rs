@@ -6,17 +6,19 @@
 //! Excludes: the comparison of the copies (`scrub`).
 
 use super::scrub::stretch;
-use crate::events::ScrubReport;
+use crate::api::Version;
+use crate::events::{MirrorEvent, ScrubReport, show};
 use crate::format::Addr;
 use crate::message::READ_BLOCKS_MAX;
 use crate::server::governor::Chore;
 use crate::shell::client::Client;
-use crate::shell::disk::Disk;
+use crate::shell::disk::{Disk, Rewritten};
 use crate::shell::server::Copy;
 use cluster::config::MemberState;
-use cluster::{DiskId, Epoch, MirrorId};
+use cluster::{BlockNo, DiskId, Epoch, MirrorId};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The pause while a copy is not in sync.
@@ -61,6 +63,26 @@ pub(crate) async fn repair_places(client: &Client, disk: DiskId, places: &[Addr]
             );
         }
     }
+}
+
+/// Reports a repair that its disk has read back.
+pub(crate) fn report_repair(client: &Client, disk: DiskId, rewritten: Rewritten) {
+    let Rewritten { mirror, slot, bad } = rewritten;
+    let what = match (bad, slot.version) {
+        (_, Version(0)) => "the tag of an unused block was damaged".to_owned(),
+        (Version(0), good) => format!("the tag of version {} was lost", show(good)),
+        (bad, good) => format!(
+            "version {} was damaged, replaced by {}",
+            show(bad),
+            show(good)
+        ),
+    };
+    let block = BlockNo::new(mirror, slot.index);
+    tracing::warn!("repaired block {block} on {disk}: {what}");
+
+    client.repaired.fetch_add(1, Ordering::Relaxed);
+    let event = MirrorEvent::Repaired { block, disk, what };
+    let _ = client.events.send(event);
 }
 
 /// A copy on one of this node's disks, whose state may change with each epoch.
@@ -131,10 +153,6 @@ impl OwnCopy<'_> {
             if !damaged.is_empty() {
                 self.repair_damaged(&damaged, &mut total).await?;
             }
-        }
-
-        if total.repaired > 0 {
-            copy.disk.write_home_soon();
         }
         Some(total)
     }

@@ -11,7 +11,7 @@ use crate::format::summary::Fingerprint;
 use crate::message::{InspectionDepth, READ_BLOCKS_MAX, Reply, Request};
 use crate::repairs::verdict::{Evidence, Verdict};
 use crate::shell::client::inquiry::Inquiry;
-use crate::shell::client::{Client, Source};
+use crate::shell::client::Client;
 use crate::shell::repairs::fingerprints;
 use cluster::config::Level;
 use cluster::{BlockNo, DiskId, MirrorId};
@@ -68,14 +68,6 @@ pub struct CrossCheckDamage {
     pub unreadable_blocks: u64,
 }
 
-/// What one pass over a region has found.
-#[derive(Default)]
-struct Pass {
-    lost_blocks: u64,
-    /// The blocks that were damaged on a staying copy, and that it has got from another one.
-    rewritten: BTreeSet<u32>,
-}
-
 /// See `Mirror::cross_check`.
 pub(crate) async fn run(
     client: &Client,
@@ -101,30 +93,12 @@ pub(crate) async fn run(
 impl Inquiry<'_> {
     /// Checks a region. `None` if the caller must try again.
     async fn cross_check(&self, region: u32, check: &CrossCheck) -> Option<CrossCheckDamage> {
-        let first = self.mend_region(region, check).await?;
-        if first.rewritten.is_empty() || check.depth() != InspectionDepth::Contents {
-            return Some(CrossCheckDamage {
-                lost_blocks: first.lost_blocks,
-                unreadable_blocks: 0,
-            });
-        }
-
-        // A worn disk can accept the write to a bad sector, and still fail to read it.
-        let second = self.mend_region(region, check).await?;
-        Some(CrossCheckDamage {
-            lost_blocks: second.lost_blocks,
-            unreadable_blocks: first.rewritten.intersection(&second.rewritten).count() as u64,
-        })
-    }
-
-    /// Repairs the copies of a region. `None` if the caller must try again.
-    async fn mend_region(&self, region: u32, check: &CrossCheck) -> Option<Pass> {
         let going = check.going();
         let suspects = Vec::from_iter(self.find_suspects(region, check).await?);
-        let mut pass = Pass::default();
+        let mut damage = CrossCheckDamage::default();
         for some in suspects.chunks(READ_BLOCKS_MAX) {
             let mending = self.mend(some).await;
-            pass.lost_blocks += mending.report_lost(self.client, self.mirror);
+            damage.lost_blocks += mending.report_lost(self.client, self.mirror);
 
             let is_open =
                 |block: &Evidence| block.is_incomplete || block.verdict() == Verdict::Unknown;
@@ -135,14 +109,13 @@ impl Inquiry<'_> {
             }
             self.pass_on_older(&mending.evidence, going).await?;
 
-            for block in &mending.evidence {
-                let mut staying = block.states().filter(|(disk, _)| !going.contains(disk));
-                if block.current().is_some() && staying.any(|(_, state)| !state.is_readable()) {
-                    pass.rewritten.insert(block.index);
-                }
+            // Otherwise another copy stays too, and a worn disk must not hold up its own relief.
+            if check.depth() == InspectionDepth::Contents {
+                let staying = mending.worn.iter().filter(|disk| !going.contains(disk));
+                damage.unreadable_blocks += staying.count() as u64;
             }
         }
-        Some(pass)
+        Some(damage)
     }
 
     /// Finds the blocks of a region that some copy may lack.
@@ -167,7 +140,7 @@ impl Inquiry<'_> {
         // A summary tells what a disk has written, and not what it can still read.
         for (source, print) in sources.iter().zip(&mut prints) {
             if !check.going().contains(&source.disk) {
-                let (found, damaged) = self.inspect(source, region, check.depth()).await?;
+                let (found, damaged) = self.inspect(source.disk, region, check.depth()).await?;
                 *print = found;
                 suspects.extend(damaged);
             }
@@ -184,9 +157,9 @@ impl Inquiry<'_> {
     }
 
     /// Returns the fingerprint of what a copy can read of a region, and its damaged contents.
-    async fn inspect(
+    pub(crate) async fn inspect(
         &self,
-        source: &Source,
+        disk: DiskId,
         region: u32,
         depth: InspectionDepth,
     ) -> Option<(Option<Fingerprint>, Vec<u32>)> {
@@ -200,7 +173,7 @@ impl Inquiry<'_> {
             region,
             depth,
         };
-        match self.ask(source.disk, request).await?.0 {
+        match self.ask(disk, request).await?.0 {
             Reply::Inspected {
                 fingerprint,
                 damaged,

@@ -71,6 +71,8 @@ pub(crate) struct Mending {
     pub repaired: u64,
     /// The disk of each copy of a block that still needs its repair.
     pub unrepaired: Vec<DiskId>,
+    /// The disk of each copy of a block that is unreadable even after its repair.
+    pub worn: Vec<DiskId>,
 }
 
 impl Mending {
@@ -105,7 +107,7 @@ pub(crate) async fn stretch(
 
         let mut report = report.lock();
         report.repaired += mending.repaired;
-        report.unrepaired += mending.unrepaired.len() as u64;
+        report.unrepaired += (mending.unrepaired.len() + mending.worn.len()) as u64;
         for evidence in &mending.evidence {
             report.unrepaired += match evidence.verdict() {
                 Verdict::Lost(_) => evidence.others.len() as u64,
@@ -223,13 +225,27 @@ impl Inquiry<'_> {
     ) {
         let place = |one: &Replacement| (one.disk, one.block.slot.index);
         let mut left = BTreeSet::from_iter(repairs.iter().chain(&markers).map(place));
-        let repaired = self.repair(repairs).await;
-        let marked = self.replace(markers).await;
-        for one in repaired.iter().chain(&marked) {
-            left.remove(&place(one));
+        let mut written = BTreeMap::<DiskId, Vec<u32>>::new();
+        for (disk, index) in self.replace(repairs).await.iter().map(place) {
+            written.entry(disk).or_default().push(index);
+        }
+        for one in self.replace(markers).await {
+            left.remove(&place(&one));
         }
 
-        mending.repaired += repaired.len() as u64;
+        for (disk, blocks) in written {
+            let Some(worn) = self.read_back(disk, blocks.clone()).await else {
+                continue;
+            };
+            for index in blocks {
+                left.remove(&(disk, index));
+                if worn.contains(&index) {
+                    mending.worn.push(disk);
+                } else {
+                    mending.repaired += 1;
+                }
+            }
+        }
         mending.unrepaired.extend(left.iter().map(|(disk, _)| disk));
     }
 }

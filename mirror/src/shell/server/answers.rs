@@ -129,6 +129,18 @@ pub(super) async fn same(copy: &Copy, blocks: Vec<(u32, Option<Digest>)>) -> Res
     Ok(Reply::Same(same))
 }
 
+/// Reports those of some repaired blocks that the disk still cannot read.
+pub(super) async fn read_back(copy: &Copy, mut blocks: Vec<u32>) -> Result<Reply, Reply> {
+    if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|index| *index >= copy.blocks) {
+        return Err(Reply::Refused);
+    }
+
+    let ended = copy.disk.until_read_back().await;
+    ended.map_err(|Faulted| Reply::Faulted)?;
+    blocks.retain(|index| copy.disk.is_worn(copy.addr(*index)));
+    Ok(Reply::Worn(blocks))
+}
+
 /// Reads the tag entries of a range. A damaged one is `None`.
 async fn entries(copy: &Copy, first: u32, count: u32) -> Result<Vec<Option<TagEntry>>, Reply> {
     if count > TAGS_MAX || first.checked_add(count).is_none_or(|end| end > copy.blocks) {

@@ -394,6 +394,14 @@ problem_codes! {
         remedy: "Enlarge the device to the size that it had, and run `pulsar restart` on that \
             node.",
     }
+    DiskWorn = "disk_worn" {
+        topic: ProblemTopic::Disks,
+        severity: Severity::Warning,
+        meaning: "A disk has [bad sectors that no write cures](../operate/disks.md#worn-disks). \
+            Their blocks have one copy less than you have asked for.",
+        remedy: "Replace the disk, or remove it with `pulsar disk remove`. If you have mended \
+            another cause, such as a cable, a whole scrub ends the problem.",
+    }
     ScrubOverdue = "scrub_overdue" {
         topic: ProblemTopic::Disks,
         severity: Severity::Warning,

@@ -57,7 +57,7 @@ const LABELS: PublicKeys = PublicKeys::plain("*");
 
 const DISK: PublicKeys = PublicKeys::plain(
     "id node uuid size_bytes used_bytes state leaving drain class path front scrub_age_s \
-     scrub_overdue scrub_paused buffered idle_s",
+     scrub_overdue scrub_paused worn_blocks buffered idle_s",
 )
 .with(&[
     Nested("drive", &DRIVE),

@@ -1,9 +1,39 @@
-//! Reports disks whose scrub is overdue or paused.
+//! Reports worn disks, and those whose scrub is overdue or paused.
 
-use super::{Problem, ProblemCode, Status};
+use super::{Problem, ProblemCode, Severity, Status, answer};
 use cluster::DiskId;
 
+fn describe_worn_disks(status: &mut Status) {
+    let mut problems = Vec::new();
+    // A disk without copies, such as one that has drained, endangers nothing.
+    let in_use = status.disks.iter().filter(|disk| disk.used_bytes > 0);
+    for disk in in_use.filter(|disk| disk.facts.worn_blocks > 0) {
+        let id = DiskId(disk.id);
+        let node = &disk.node;
+        let what = format!(
+            "disk {id} on node {node} is worn out: it cannot read {} of its blocks even after \
+             their repair, so these lack a copy",
+            disk.facts.worn_blocks
+        );
+        let action = format!(
+            "run 'pulsar disk replace {id} PATH' on {node}, or 'pulsar disk remove {id}' if other \
+             disks have room; 'pulsar scrub start' checks the blocks again"
+        );
+        let problem = Problem::new(ProblemCode::DiskWorn, what, action);
+        let mut problem = problem.of_node(node).naming_disks([id]);
+        problem.subject.disk = Some(id);
+        problems.push(problem);
+    }
+
+    if !problems.is_empty() && status.data_safe.level == Severity::Ok {
+        let text = "yes, but some blocks lack a copy, because a disk is worn out";
+        status.data_safe = answer(Severity::Warning, text);
+    }
+    status.problems.extend(problems);
+}
+
 pub(super) fn describe(status: &mut Status) {
+    describe_worn_disks(status);
     if let Some((disks, ids)) = status.disks_with(|facts| facts.scrub_overdue) {
         let what = format!("the scrub of {disks} is overdue, so damage there may go unnoticed");
         let action = "run 'pulsar scrub start', and let it finish; if it runs already, 'pulsar \

@@ -26,6 +26,8 @@ pub(super) enum Way {
     Zeros,
     Garbage,
     Old,
+    /// An error that no write cures.
+    Worn,
 }
 
 /// When the sector goes bad, relative to the operation.
@@ -90,7 +92,14 @@ impl Cell {
                 }
             }
         }
+        cells.retain(Cell::is_repairable);
         cells
+    }
+
+    /// Only another copy can make up for a worn sector, and only the blocks have one.
+    fn is_repairable(&self) -> bool {
+        let has_other_copy = self.copies > 1 && matches!(self.area, Area::Tags | Area::Data);
+        self.way != Way::Worn || has_other_copy
     }
 
     /// Returns the cells that fit each part of a filter such as `tags,data/move`. A part lists
@@ -152,7 +161,14 @@ impl Cell {
         ];
         let area = self.area as usize;
         let operation = self.operation as usize;
-        let has_its_turn = self.way as usize == (area + operation) % Way::value_variants().len()
+        if self.way == Way::Worn {
+            return (self.area == Area::Tags) == operation.is_multiple_of(2)
+                && self.moment as usize == operation / 2 % 2
+                && self.copies == 2 + operation % 3 / 2;
+        }
+
+        let curable_ways = Way::Worn as usize;
+        let has_its_turn = self.way as usize == (area + operation) % curable_ways
             && self.moment as usize == (area + operation) % Moment::value_variants().len()
             && self.copies == (2 * area + operation) % COPIES_MAX + 1;
         has_its_turn || KNOWN_LOSSES.contains(&self.to_string().as_str())
@@ -203,7 +219,7 @@ mod tests {
     fn filters_select_cells_or_fail() {
         let count = |filter| Cell::select(filter).map(|cells| cells.len());
         assert_eq!(count("front/old/during/front-move/3"), Ok(1));
-        assert_eq!(count("move/tags,data/2"), Ok(20));
+        assert_eq!(count("move/tags,data/2"), Ok(24));
         assert!(count("tags,dta").is_err());
         assert!(count("tags/data").is_err());
     }

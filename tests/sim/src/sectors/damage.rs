@@ -139,5 +139,6 @@ fn decay_of(way: Way) -> Decay {
         Way::Zeros => Decay::Zeros,
         Way::Garbage => Decay::Garbage,
         Way::Old => Decay::OldContents,
+        Way::Worn => Decay::Worn,
     }
 }

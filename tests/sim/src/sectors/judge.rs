@@ -2,7 +2,7 @@
 //!
 //! If an intact current copy existed, nothing is lost and all copies end intact. Otherwise no read
 //! returns wrong bytes, no healthy file is harmed, and a problem stays that leads to the hurt
-//! files.
+//! files. A worn sector leaves its own copy damaged, so a problem must name its disk.
 //!
 //! A disk has its labels and its configuration twice, and derives its bitmap and its summary from
 //! its tags. So for these areas, even a single disk counts as having an intact copy.
@@ -26,6 +26,7 @@ use std::time::Duration;
 const REPORT_TIME: Duration = Duration::from_secs(3);
 const BLOCKS_LOST: &str = "blocks_lost";
 const DATA_LOST: &str = "data_lost";
+const DISK_WORN: &str = "disk_worn";
 
 /// The damage that a cluster cannot recognize for what it is. docs/internals/testing.md lists the
 /// same cases.
@@ -49,6 +50,8 @@ pub enum BlindSpot {
 pub enum Ending {
     /// All files are right.
     Intact,
+    /// All files are right, but one copy stays damaged, and the cluster says so.
+    Worn,
     /// The only copy of something is lost, and the cluster says so.
     Reported,
     /// The cell has met a blind spot, and has kept the rest of the rule.
@@ -67,8 +70,8 @@ pub(super) struct Case {
     pub has_operation_read_it: bool,
 }
 
-/// The codes of the problems that report a loss. A node without the bad disk must know them too.
-async fn reported_losses(world: &World) -> Result<BTreeSet<String>, String> {
+/// The codes of all problems. A node without the bad disk must know them too.
+async fn problem_codes(world: &World) -> Result<BTreeSet<String>, String> {
     let node = world.node(world.len() - 1).ok_or("a node is down")?;
     let status = within("the status", node.status(Vec::new())).await?;
     tracing::info!("the problems are {:?}", status.problems);
@@ -76,9 +79,22 @@ async fn reported_losses(world: &World) -> Result<BTreeSet<String>, String> {
         .problems
         .into_iter()
         .map(|problem| problem.code_name().to_owned());
-    Ok(codes
-        .filter(|code| code == BLOCKS_LOST || code == DATA_LOST)
-        .collect())
+    Ok(codes.collect())
+}
+
+async fn reported_losses(world: &World) -> Result<BTreeSet<String>, String> {
+    let mut codes = problem_codes(world).await?;
+    codes.retain(|code| code == BLOCKS_LOST || code == DATA_LOST);
+    Ok(codes)
+}
+
+async fn check_worn_disk_after_restart(world: &mut World) -> Result<Ending, String> {
+    start_all(world, None).await?;
+    until_whole(world).await?;
+    if !problem_codes(world).await?.contains(DISK_WORN) {
+        return Err("a restart has hidden the worn disk".into());
+    }
+    Ok(Ending::Worn)
 }
 
 impl Case {
@@ -103,9 +119,17 @@ impl Case {
         let alarms = reported_losses(world).await?;
         if self.readings.is_empty() && alarms.is_empty() {
             world.check_files().await?;
+            let is_worn = problem_codes(world).await?.contains(DISK_WORN);
+            if is_worn && self.cell.way != Way::Worn {
+                return Err("status calls a disk worn, although a write cures it".into());
+            }
             stop_all(world).await?;
-            self.check_final_copies(world).await?;
-            return Ok(Ending::Intact);
+            self.check_final_copies(world, is_worn).await?;
+            return if is_worn {
+                check_worn_disk_after_restart(world).await
+            } else {
+                Ok(Ending::Intact)
+            };
         }
         if self.may_have_surplus_bits() {
             self.check_repair(world).await?;
@@ -194,6 +218,7 @@ impl Case {
     async fn check_copies_after_operation(&self, world: &World) -> Result<(), String> {
         let Cell { area, moment, .. } = self.cell;
         let was_scrubbed = self.cell.operation == Operation::Scrub && moment == Moment::Before;
+        let was_cured = was_scrubbed && self.cell.way != Way::Worn;
         // An image shows what a start would make of the sector, and that start is yet to come.
         let awaits_start =
             moment == Moment::During && (area != Area::Data || self.bad.is_in_last_batch);
@@ -205,7 +230,7 @@ impl Case {
             }
             for (index, flaw) in copy.open().await?.flaws(&self.used).await? {
                 let is_marked = self.may_lose() && flaw == Flaw::Damaged;
-                let is_unnoticed = is_victim && !was_scrubbed;
+                let is_unnoticed = is_victim && !was_cured;
                 if !(self.bad.blocks.contains(&index) && (is_marked || is_unnoticed)) {
                     let disk = copy.disk;
                     return Err(format!(
@@ -218,7 +243,8 @@ impl Case {
     }
 
     /// Checks that each copy of a stopped cluster could serve alone, and that the sector is healed.
-    async fn check_final_copies(&self, world: &World) -> Result<(), String> {
+    /// That leaves out a disk that the status has called worn.
+    async fn check_final_copies(&self, world: &World, is_worn: bool) -> Result<(), String> {
         let copies = StoredCopy::all(world)?;
         let victim = copies.iter().find(|copy| copy.disk == self.victim.disk);
         let witness = copies.iter().find(|copy| copy.disk != self.victim.disk);
@@ -227,13 +253,16 @@ impl Case {
         let mut wanted = self.used.clone();
         wanted.extend(&used);
 
-        for copy in &copies {
+        let is_excused = |copy: &StoredCopy| is_worn && copy.disk == self.victim.disk;
+        for copy in copies.iter().filter(|copy| !is_excused(copy)) {
             if let Some((index, flaw)) = copy.open().await?.flaws(&wanted).await?.first() {
                 return Err(format!("block {index} ends {flaw:?} on {}", copy.disk));
             }
         }
 
-        let Some(victim) = victim else { return Ok(()) };
+        let Some(victim) = victim.filter(|copy| !is_excused(copy)) else {
+            return Ok(());
+        };
         if let Some(index) = victim.find_wrong_bit(&used)? {
             return Err(format!("the bit of block {index} stays wrong"));
         }

@@ -152,6 +152,7 @@ impl Walk<'_> {
             }
         }
 
+        self.disk.recheck_worn_blocks().await.ok()?;
         self.record(ScrubRecord::finish);
         self.disk.save_due.notify_one();
         let report = report(&self.client.server);
