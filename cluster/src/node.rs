@@ -127,6 +127,23 @@ pub struct Findings {
     pub cold_start: Option<ColdStart>,
 }
 
+/// How far a node's Raft store has got. Its disks note that beside their copy of the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorePosition {
+    /// The id of the store.
+    pub memory: u32,
+    /// Its durable count of saves, with the more significant number first.
+    pub count: [u64; 2],
+}
+
+impl StorePosition {
+    /// Whether this is the same store, and it has all that it had at the `noted` position.
+    #[must_use]
+    pub fn continues(self, noted: StorePosition) -> bool {
+        self.memory == noted.memory && self.count >= noted.count
+    }
+}
+
 /// Voters withhold their votes, because an absent node may have a newer state than they know.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ColdStart {
@@ -134,6 +151,8 @@ pub struct ColdStart {
     pub waiting: Vec<NodeId>,
     /// The nodes that answer, and are known to have had a later state.
     pub restored: Vec<NodeId>,
+    /// The voters whose disks know a later configuration than any log of the nodes that answer.
+    pub with_later_disks: Vec<NodeId>,
     /// The nodes that do not answer.
     pub absent: Vec<NodeId>,
     /// Whether the voters that answer are a majority.
@@ -273,6 +292,11 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Says whether this node has a role now.
     fn set_role(&self, _role: Role, _has: bool) {}
+
+    /// The position of this node's store. `None` below `Level::GUARDS`.
+    fn store_position(&self) -> Option<StorePosition> {
+        None
+    }
 
     /// Says that a disk of this node has made a write durable.
     fn note_position(&self, _disk_uuid: [u8; 16], _position: Position) {}

@@ -11,6 +11,7 @@
 use crate::store::{Batch, Saved};
 use cluster::VecMap;
 use cluster::config::Position;
+use cluster::node::StorePosition;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -32,6 +33,12 @@ impl SaveCount {
             saves: self.saves.saturating_add(1),
             ..self
         }
+    }
+
+    /// The position of the store with this [`Saved::memory`].
+    pub(crate) fn position_of(self, memory: u32) -> StorePosition {
+        let count = [self.leaps, self.saves];
+        StorePosition { memory, count }
     }
 
     fn leap(self) -> SaveCount {

@@ -348,7 +348,7 @@ impl RaftCore {
             && raft.promotable()
             && !self.awaits_state()
             && raft.election_elapsed as u64 + 1 >= self.patience;
-        if is_due && self.may_vote() {
+        if is_due && self.may_vote_for(self.me()) {
             return self.campaign();
         }
 
@@ -986,7 +986,7 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
     };
 
     let with_sections =
-        |(mut machine, rest): (Machine, _)| machine.config.read_sections(rest).map(|()| machine);
+        |(mut machine, rest): (Machine, _)| machine.config.read_sections(rest).map(|_| machine);
     let machine = if *version < 3 {
         Machine::decode_2(body)
     } else {

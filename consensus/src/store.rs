@@ -166,12 +166,6 @@ pub trait Store: Send + Sync + 'static {
     /// # Errors
     /// If the batch may not be durable. The store must not be used after that.
     fn save(&self, batch: Batch) -> BoxFuture<'_, Result<(), StoreError>>;
-
-    /// Whether the current save has met an error, and is being repeated. A save that is merely slow
-    /// does not count.
-    fn is_failing(&self) -> bool {
-        false
-    }
 }
 
 impl Saved {

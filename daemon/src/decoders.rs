@@ -26,7 +26,7 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new(
             "hint-header",
             |bytes| config_copy::decode(bytes).map(drop),
-            config_copy::encode(&config(), 1, 1),
+            config_copy::encode(&config(), None, 1, 1),
         ),
         node::testing::peers_decoder(),
         Decoder::new(
@@ -80,7 +80,7 @@ fn redis(bytes: &[u8]) -> Option<()> {
 fn hint_body(bytes: &[u8]) -> Option<()> {
     let (format, body) = bytes.split_first()?;
     let [format, len] = [u32::from(*format), body.len() as u32].map(u32::to_le_bytes);
-    let (number, config) = config_copy::decode(
+    let copy = config_copy::decode(
         &[
             &config_copy::MAGIC[..],
             &format,
@@ -92,11 +92,11 @@ fn hint_body(bytes: &[u8]) -> Option<()> {
         .concat(),
     )?;
 
-    inspect(&config);
+    inspect(&copy.config);
     assert_eq!(
-        config_copy::encode(&config, number, u64::MAX)
+        config_copy::encode(&copy.config, copy.store, copy.number, u64::MAX)
             .and_then(|bytes| config_copy::decode(&bytes)),
-        Some((number, config))
+        Some(copy)
     );
     Some(())
 }

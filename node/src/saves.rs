@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::questions::{NodeFacts, ProbeReply};
 use crate::report::answer::ProbeScope;
 use crate::report::events::Kind;
-use crate::report::status::{Problem, saves};
+use crate::report::status::{Problem, ProblemCode, saves};
 use cluster::{BoxFuture, NodeId, VecMap};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -22,10 +22,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// A trial write that takes longer counts as failed, until it ends.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(20);
+/// A trial write that takes longer counts as slow.
+const TRIAL_SLOW: Duration = Duration::from_secs(1);
+/// So many slow trials in a row get a note. A backup can delay a single one.
+const SLOW_TRIALS_MIN: u32 = 2;
 /// How long a planned stop waits for the answer of a node that is down.
 const ABSENT_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long a node waits for the result of another node's trial.
@@ -71,6 +75,8 @@ type PendingWrite = Arc<tokio::sync::Mutex<Option<FileWrite>>>;
 pub(crate) struct Saves {
     failures: Mutex<BTreeMap<Save, String>>,
     pending: Mutex<BTreeMap<&'static str, PendingWrite>>,
+    /// The number of slow trials since the last quick one.
+    slow_trials: Mutex<u32>,
 }
 
 impl Node {
@@ -165,13 +171,29 @@ impl Node {
 
     /// Waits for a trial, and records its result or that it hangs. Returns whether it has ended.
     async fn await_trial(&self, trial: &mut BoxFuture<'_, io::Result<()>>) -> bool {
-        let Ok(result) = timeout(TRIAL_TIME_MAX, trial).await else {
+        let began = Instant::now();
+        let ended = timeout(TRIAL_TIME_MAX, trial).await;
+        self.note_trial_time(began.elapsed());
+        let Ok(result) = ended else {
             let error = format!("it has not ended within {} s", TRIAL_TIME_MAX.as_secs());
             self.note_save(Save::Trial, Some(error));
             return false;
         };
         self.note_save(Save::Trial, result.err().map(|error| error.to_string()));
         true
+    }
+
+    fn note_trial_time(&self, time: Duration) {
+        let mut slow_trials = self.saves.slow_trials.lock();
+        *slow_trials = if time < TRIAL_SLOW {
+            0
+        } else {
+            slow_trials.saturating_add(1)
+        };
+
+        let is_slow = *slow_trials >= SLOW_TRIALS_MIN;
+        let notes = Vec::from_iter(is_slow.then(saves::slow_system_disk));
+        self.set_own_notes(ProblemCode::SystemDiskSlow, notes);
     }
 
     /// Makes a trial write for another node's check.

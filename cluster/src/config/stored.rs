@@ -182,11 +182,11 @@ impl Config {
         Ok(())
     }
 
-    /// Decodes what `append_sections` has appended.
+    /// Decodes what `append_sections` has appended. Returns the bytes that follow.
     ///
     /// # Errors
     /// Those of `postcard`.
-    pub fn read_sections(&mut self, mut rest: &[u8]) -> postcard::Result<()> {
+    pub fn read_sections<'a>(&mut self, mut rest: &'a [u8]) -> postcard::Result<&'a [u8]> {
         let rest = &mut rest;
         if !rest.is_empty() {
             (self.pool, self.returns) = next(rest)?;
@@ -276,7 +276,7 @@ impl Config {
             }
         }
 
-        Ok(())
+        Ok(*rest)
     }
 }
 

@@ -9,6 +9,7 @@
 //! - Without a restore, two members of the last epoch and a majority never need a command.
 //! - A node that anybody shows as restored waits for a leader, for all nodes, or for the command.
 //! - The only voter does not lead while it lacks entries that a member has shown to it.
+//! - A node votes for no log that is older than its disks, not even after the command.
 //! - The command changes no vote and no copy.
 //!
 //! Excludes: the counts that show a restore (`counts`), and taking over a longer history (`past`).
@@ -18,9 +19,9 @@ use super::{Quorum, RaftCore, RaftWire, Saving, Work, is_current, node};
 use crate::counts::{COUNT_TICKS, Continuity, Counter, Counts, SaveCount, StoreId};
 use crate::machine::Request;
 use crate::store::Batch;
-use cluster::config::{Config, Level};
+use cluster::config::{Config, Level, Rank};
 use cluster::ids::NodeId;
-use cluster::node::ColdStart;
+use cluster::node::{ColdStart, StorePosition};
 use cluster::{VecMap, VecSet};
 use raft::INVALID_ID;
 use raft::eraftpb::{EntryType, Message, MessageType};
@@ -43,6 +44,10 @@ pub struct Testimony {
     store: StoreId,
     stamp: Option<Stamp>,
     counts: Counts,
+    /// The rank of the configuration at the end of the sender's log.
+    log_rank: Rank,
+    /// That of its disks, while they are ahead of what it has applied.
+    disks_rank: Option<Rank>,
     /// Whether the sender hears no leader or is restored, and asks for the receiver's testimony.
     wants_answer: bool,
     /// In an answer: whether the sender leads, and does not owe that to a restored receiver.
@@ -108,6 +113,9 @@ pub(super) struct Age {
     pub(super) counter: Counter,
     continuity: Continuity,
     has_caught_up: bool,
+    /// The rank of the configuration that the disks had at the start, until this process has applied
+    /// it. Its predecessor may have followed in memory.
+    disks_rank: Option<Rank>,
     answers: VecMap<NodeId, Answer>,
     consent: Option<Consent>,
     doubt: Option<Doubt>,
@@ -128,6 +136,7 @@ impl Age {
             counter,
             continuity: Continuity::Unknown,
             has_caught_up: false,
+            disks_rank: None,
             answers: VecMap::new(),
             consent: None,
             doubt: None,
@@ -156,8 +165,16 @@ fn members_of(config: &Config) -> VecSet<NodeId> {
 
 /// The rule.
 impl RaftCore {
-    /// Whether this node may vote, and stand for election.
-    pub(super) fn may_vote(&self) -> bool {
+    /// Whether this node may vote for a candidate, which may be itself.
+    pub(super) fn may_vote_for(&self, candidate: NodeId) -> bool {
+        let is_new_enough = |wanted| self.log_rank_of(candidate) >= Some(wanted);
+        self.may_vote() && self.age.disks_rank.is_none_or(is_new_enough)
+    }
+
+    fn may_vote(&self) -> bool {
+        if self.lacks_candidate(self.me()) {
+            return false;
+        }
         if let Some(peer) = self.awaited_peer() {
             return self.age.consent.is_some() && !self.answers(peer);
         }
@@ -188,7 +205,9 @@ impl RaftCore {
     /// Whether the rule keeps a peer's message from the crate.
     pub(super) fn withholds(&mut self, from: NodeId, message: &Message) -> bool {
         match message.get_msg_type() {
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => !self.may_vote(),
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                !self.may_vote_for(from)
+            }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
                 self.leads_in(message.term) && !self.accept_support(from)
             }
@@ -244,30 +263,61 @@ impl RaftCore {
     /// The members of each epoch that may be the last one. A power failure can take the knowledge of
     /// a commit with it, so each later epoch in the log counts beside the newest applied one.
     fn last_epochs(&self) -> Vec<VecSet<NodeId>> {
-        let applied = self.newest_machine();
-        let mut epochs = vec![members_of(&applied.config)];
+        let committed = self.newest_applied();
+        let mut epochs = vec![members_of(&self.newest_machine().config)];
+        self.replay_unapplied(|index, config| {
+            if index <= committed {
+                epochs.clear();
+            }
+            let members = members_of(config);
+            if epochs.last() != Some(&members) {
+                epochs.push(members);
+            }
+        });
+        epochs
+    }
+
+    /// Shows the index of each entry that this node has not applied, with the configuration after it.
+    fn replay_unapplied(&self, mut visit: impl FnMut(u64, &Config)) {
         let last = self.raw.raft.raft_log.last_index();
         let Some(entries) = self.entries(self.newest_index(), last) else {
-            return epochs;
+            return;
         };
 
-        let committed = self.newest_applied();
-        let mut machine = applied.clone();
+        let mut machine = self.newest_machine().clone();
         for entry in entries {
             if entry.get_entry_type() == EntryType::EntryNormal
                 && let Ok(request) = postcard::from_bytes::<Request>(&entry.data)
             {
                 machine.apply(&request);
             }
-            if entry.index <= committed {
-                epochs.clear();
-            }
-            let members = members_of(&machine.config);
-            if epochs.last() != Some(&members) {
-                epochs.push(members);
-            }
+            visit(entry.index, &machine.config);
         }
-        epochs
+    }
+
+    /// The rank of the configuration at the end of this node's log.
+    fn log_rank(&self) -> Rank {
+        let mut rank = self.newest_machine().config.rank();
+        self.replay_unapplied(|_, config| rank = config.rank());
+        rank
+    }
+
+    fn log_rank_of(&self, node: NodeId) -> Option<Rank> {
+        if node == self.me() {
+            return Some(self.log_rank());
+        }
+        Some(self.testimony_of(node)?.log_rank)
+    }
+
+    /// Whether a voter's disks are ahead of each log that answers, so that it can vote for nobody.
+    fn lacks_candidate(&self, voter: NodeId) -> bool {
+        let wanted = if voter == self.me() {
+            self.age.disks_rank
+        } else {
+            self.testimony_of(voter).and_then(|word| word.disks_rank)
+        };
+        let nodes = || self.age.answers.keys().copied().chain([self.me()]);
+        wanted.is_some() && nodes().all(|node| self.log_rank_of(node) < wanted)
     }
 
     /// The newest entry that this node, or a peer that answers, has applied.
@@ -308,7 +358,7 @@ impl RaftCore {
         self.machine.config.level >= Level::GUARDS && self.stamp().is_some()
     }
 
-    fn me(&self) -> NodeId {
+    pub(super) fn me(&self) -> NodeId {
         node(self.raw.raft.id)
     }
 
@@ -361,7 +411,8 @@ impl RaftCore {
         let config = &self.machine.config;
         let can_vote = |voter: NodeId| {
             let store = self.testimony_of(voter).map(|testimony| testimony.store);
-            voter == self.me() || store.is_some_and(|store| is_current(store, config))
+            let has_store = store.is_some_and(|store| is_current(store, config));
+            (voter == self.me() || has_store) && !self.lacks_candidate(voter)
         };
         let quorums = self.status().quorums;
         !quorums.is_empty() && quorums.iter().all(|quorum| quorum.decides(can_vote))
@@ -384,9 +435,19 @@ impl RaftCore {
         }
     }
 
+    /// Takes the rank of the configuration that the disks carry. The owner calls this at the start.
+    pub(crate) fn note_rank_of_disks(&mut self, rank: Rank) {
+        // A node that has lost its store gets no vote before a leader has readmitted it.
+        if self.has_counts() && rank > self.log_rank() {
+            self.age.disks_rank = Some(rank);
+        }
+    }
+
     pub(super) fn tick_age(&mut self, begins_round: bool) {
         let now = self.ticks();
+        let applied = self.machine.config.rank();
         let age = &mut self.age;
+        age.disks_rank.take_if(|rank| *rank <= applied);
         age.answers
             .retain(|_, answer| now - answer.tick < ANSWER_TICKS);
         age.consent
@@ -451,6 +512,8 @@ impl RaftCore {
             store: self.raw.raft.id,
             stamp: self.stamp(),
             counts: age.counter.public(),
+            log_rank: self.log_rank(),
+            disks_rank: age.disks_rank,
             wants_answer,
             readmits: false,
             has_new_data: age.written.is_some_and(is_recent),
@@ -585,6 +648,13 @@ impl RaftCore {
         self.age.has_caught_up.then(|| self.age.counter.durable())
     }
 
+    /// The position that the disks note, so that the next process can tell this store from an old one.
+    pub(crate) fn store_position(&self) -> Option<StorePosition> {
+        let has_counts = self.machine.config.level >= Level::GUARDS;
+        let memory = super::voters::memory(self.raw.raft.id);
+        has_counts.then(|| self.age.counter.durable().position_of(memory))
+    }
+
     /// Counts a batch that goes to the store.
     pub(super) fn count_save(&mut self, batch: &mut Batch) {
         let is_durable = !batch.lazy && !batch.is_empty();
@@ -645,14 +715,18 @@ impl RaftCore {
                 let has_old_disk = is_me && self.age.continuity == Continuity::OldDisk;
                 let is_overtaken = is_me && awaited_peer.is_some();
                 wait.waiting.extend(is_waiting.then_some(node));
+                if is_waiting && self.lacks_candidate(node) {
+                    wait.with_later_disks.push(node);
+                }
                 if self.is_restored(node) || is_waiting && (has_old_disk || is_overtaken) {
                     wait.restored.push(node);
                 }
             }
         }
 
-        // Without a majority, the cluster would wait in any case. Only a restore is news then.
-        let is_cause = wait.has_majority || !wait.restored.is_empty();
+        // Without a majority, the cluster would wait in any case. Only an old state is news then.
+        let is_news = !wait.restored.is_empty() || !wait.with_later_disks.is_empty();
+        let is_cause = wait.has_majority || is_news;
         (is_cause && !wait.waiting.is_empty()).then_some(wait)
     }
 

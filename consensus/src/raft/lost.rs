@@ -13,11 +13,13 @@
 //! outdated report splits nothing.
 
 use super::digest;
+use super::refound::is_outdated;
 use crate::counts::DiskPositions;
+use crate::store::Saved;
 use cluster::VecMap;
 use cluster::config::{Config, Position, Rank, UsedNumbers};
 use cluster::ids::{Epoch, MirrorId, NodeId};
-use cluster::node::{LostState, Obstacle};
+use cluster::node::{LostState, Obstacle, StorePosition};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
@@ -26,8 +28,9 @@ use std::cmp::Reverse;
 pub struct OnDisks {
     /// The newest configuration that they carry.
     pub config: Option<Config>,
-    /// The newest epoch in their labels. A disk takes part in an epoch only when the node's store
-    /// has recorded it.
+    /// The position of the node's store when they got that configuration.
+    store: Option<StorePosition>,
+    /// The newest epoch in their labels. A disk takes part in an epoch only after it carries it.
     pub epoch: Epoch,
     copies: VecMap<[u8; 16], DiskCopy>,
     pub(crate) positions: DiskPositions,
@@ -65,7 +68,14 @@ impl OnDisks {
     }
 
     /// Adds a disk, with the last epoch and the newest mirror that its label names.
-    pub fn add(&mut self, uuid: [u8; 16], epoch: Epoch, mirror: MirrorId, config: Option<Config>) {
+    pub fn add(
+        &mut self,
+        uuid: [u8; 16],
+        epoch: Epoch,
+        mirror: MirrorId,
+        config: Option<Config>,
+        store: Option<StorePosition>,
+    ) {
         self.epoch = self.epoch.max(epoch);
         let Some(config) = config else { return };
         let is_last = epoch <= config.epoch && mirror.0 < config.next.mirror;
@@ -76,12 +86,27 @@ impl OnDisks {
                 hash: hash(&config).filter(|_| is_last),
             },
         );
-        self.config = self
-            .config
-            .take()
-            .into_iter()
-            .chain([config])
-            .max_by_key(Config::rank);
+
+        if self.config.as_ref().map(Config::rank) <= Some(config.rank()) {
+            self.config = Some(config);
+            self.store = store;
+        }
+    }
+
+    /// Whether the disks prove that a store with this configuration has forgotten a vote or an
+    /// entry. They may also be ahead because the node has followed in memory. Their note then shows
+    /// that the store has not gone back since.
+    pub fn outdate(&self, saved: &Saved, config: &Config, me: NodeId) -> bool {
+        let Some(kept) = &self.config else {
+            return is_outdated(config, me, self.epoch);
+        };
+
+        let position = saved.counts.own.position_of(saved.memory);
+        let is_intact = self.store.is_some_and(|noted| position.continues(noted));
+        if is_intact && self.epoch <= kept.epoch {
+            return false;
+        }
+        kept.rank() > config.rank() || is_outdated(config, me, self.epoch)
     }
 }
 
@@ -225,7 +250,7 @@ mod tests {
 
     fn labelled(disk: u8, epoch: u64, mirror: u32, config: Option<Config>) -> Report {
         let mut disks = OnDisks::default();
-        disks.add([disk; 16], Epoch(epoch), MirrorId(mirror), config);
+        disks.add([disk; 16], Epoch(epoch), MirrorId(mirror), config, None);
         Report::new(7, None, &disks)
     }
 
@@ -256,6 +281,23 @@ mod tests {
             panic!("n1 continues")
         };
         assert_eq!((found.obstacle, &*found.newest), (obstacle, newest));
+    }
+
+    #[test]
+    fn only_an_intact_store_may_lag() {
+        let saved = Saved::default();
+        let outdate = |label_epoch, noted| {
+            let mut disks = OnDisks::default();
+            disks.add([1; 16], Epoch(label_epoch), MirrorId(1), Some(at(7)), noted);
+            disks.outdate(&saved, &config(), NodeId(1))
+        };
+        let position = |memory, count| Some(StorePosition { memory, count });
+
+        assert!(!outdate(7, position(0, [0, 0])));
+        assert!(outdate(7, position(0, [0, 1])), "it is from a backup");
+        assert!(outdate(7, position(9, [0, 0])), "it is another store");
+        assert!(outdate(8, position(0, [0, 0])), "the note is old");
+        assert!(outdate(7, None));
     }
 
     #[test]

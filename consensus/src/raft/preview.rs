@@ -1,4 +1,4 @@
-//! Lets a node follow the configuration while its store cannot save.
+//! Lets a node follow the configuration while its store is slow or cannot save.
 //!
 //! Such a node asks the leader for its applied state, and shows that *preview* to the layers above.
 //! A majority has saved that state, so this node's store adds nothing to its durability. Raft's log
@@ -13,38 +13,19 @@
 //!   goes back.
 //! - The node's stamp names the preview, so its peers notice a history that lacks it.
 //!
-//! Excludes: which nodes use previews (`shell::driver::step_back`).
+//! Excludes: when a node asks (`shell::driver::step_back`), and its votes after a restart with the
+//! old store (`cold_start`).
 
-use super::past::{Comparison, Stamp};
-use super::{RaftCore, decode_machine, node};
+use super::past::Comparison;
+use super::{RaftCore, decode_machine};
 use crate::machine::Machine;
 use crate::store::SnapshotData;
-use cluster::config::Config;
 use raft::StateRole;
 
 /// A committed state that this node's store lacks.
 pub(crate) struct Preview {
     state: SnapshotData,
     machine: Machine,
-}
-
-impl Preview {
-    pub(crate) fn config(&self) -> &Config {
-        &self.machine.config
-    }
-}
-
-impl Comparison {
-    /// Tells a peer that the sender asks for a preview. An older daemon sees an ordinary stamp.
-    fn preview_notice(mut stamp: Stamp) -> Comparison {
-        stamp.base = Some(stamp.tip.last);
-        Comparison::Show(stamp)
-    }
-
-    /// Whether its sender cannot save, and has asked for a preview.
-    pub(crate) fn is_preview_notice(&self) -> bool {
-        matches!(self, Comparison::Show(stamp) if stamp.base.is_some())
-    }
 }
 
 impl RaftCore {
@@ -85,8 +66,7 @@ impl RaftCore {
         leaders_index.is_some_and(|index| index > self.newest_index())
     }
 
-    /// Asks the leader for a preview. The other followers hear of that too, because they must not
-    /// count on this node's copies. A leader first needs a successor that it can ask.
+    /// Asks the leader for a preview. A leader first needs a successor that it can ask.
     pub(crate) fn ask_for_preview(&mut self) {
         if self.raw.raft.state == StateRole::Leader {
             if let Some(heir) = self.best_other_voter() {
@@ -95,12 +75,6 @@ impl RaftCore {
         } else if let Some(leader) = self.followed()
             && self.peers.asked.insert(leader)
         {
-            let me = node(self.raw.raft.id);
-            for peer in self.newest_machine().config.up() {
-                if peer != me && peer != leader {
-                    self.tell(peer, Comparison::preview_notice);
-                }
-            }
             self.tell(leader, Comparison::Ask);
         }
     }

@@ -73,6 +73,11 @@ pub(super) fn node(voter: u64) -> NodeId {
     NodeId((voter & u64::from(u32::MAX)) as u32)
 }
 
+/// The id of the Raft state that a voter id belongs to.
+pub(super) fn memory(voter: u64) -> u32 {
+    (voter >> 32) as u32
+}
+
 /// Whether the voter's node still has the same Raft state.
 pub(super) fn is_current(id: u64, config: &Config) -> bool {
     config

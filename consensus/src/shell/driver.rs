@@ -32,7 +32,7 @@ use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::member_list::{MemberList, PeerAddr};
 use cluster::node::{
     Cluster, ColdStart, Findings, Layer, LostState, OtherSide, Predecessor, ProposeError, Role,
-    View,
+    StorePosition, View,
 };
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
@@ -124,6 +124,7 @@ struct Shared {
     lost_state: Mutex<Option<LostState>>,
     cold_start: Mutex<Option<ColdStart>>,
     note: NoteKeeper,
+    store_position: Mutex<Option<StorePosition>>,
     /// Another leader, with the first and the last time at which this node has heard it.
     rival: Mutex<Option<(NodeId, Instant, Instant)>>,
     /// The peers with another history.
@@ -189,6 +190,9 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1),
     };
     let mut core = RaftCore::new(me, &saved, raft_timing, seed)?;
+    if let Some(config) = &disks.config {
+        core.note_rank_of_disks(config.rank());
+    }
     if let Some(note) = &run_note {
         core.resume(note.compare(&saved, &disks.positions));
     }
@@ -217,6 +221,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         lost_state: Mutex::new(None),
         cold_start: Mutex::new(None),
         note: NoteKeeper::new(run_note, saved.memory, disks.positions.clone()),
+        store_position: Mutex::new(None),
         rival: Mutex::new(None),
         split: Mutex::default(),
         stamp: Mutex::new(core.stamp()),
@@ -241,9 +246,8 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         inputs,
         batches: VecDeque::new(),
         saving: None,
-        saving_since: Instant(0),
+        lagging_since: None,
         asking_since: None,
-        sick_peers: VecMap::new(),
         last_epoch: Epoch(0),
         next_reintroduction: Instant(0),
         disks,
@@ -382,6 +386,10 @@ impl Cluster for ClusterNode {
 
     fn set_role(&self, role: Role, has: bool) {
         self.shared.step(Input::Role(role, has));
+    }
+
+    fn store_position(&self) -> Option<StorePosition> {
+        *self.shared.store_position.lock()
     }
 
     fn note_position(&self, disk_uuid: [u8; 16], position: Position) {
@@ -783,11 +791,10 @@ struct RaftTask {
     /// Batches to make durable, in order, each with its purpose.
     batches: VecDeque<(Batch, Saved)>,
     saving: Option<BoxFuture<'static, (Result<(), StoreError>, Saved)>>,
-    saving_since: Instant,
+    /// Since when other nodes have been waiting for this node's store.
+    lagging_since: Option<Instant>,
     /// Since when this node has asked for a preview, because its save is overdue.
     asking_since: Option<Instant>,
-    /// When each other follower has last asked for one.
-    sick_peers: VecMap<NodeId, Instant>,
     last_epoch: Epoch,
     /// When this node next asks to become a voter again, if it has lost its Raft state.
     next_reintroduction: Instant,
@@ -1036,11 +1043,8 @@ impl RaftTask {
                 self.send(vec![(from, RaftWire::Report(report))]);
             }
             RaftWire::Compare(comparison) => {
-                if comparison.is_preview_notice() {
-                    self.sick_peers.insert(from, self.shared.clock.now());
-                }
                 self.core.compare(from, comparison);
-                self.judge_preview();
+                self.take_preview();
             }
             RaftWire::Pulse(pulse) => self.take_pulse(from, &pulse),
         }
@@ -1083,6 +1087,7 @@ impl RaftTask {
             }
 
             self.shared.note.set_count(self.core.count_to_note());
+            *self.shared.store_position.lock() = self.core.store_position();
             let config = Arc::clone(&self.shared.view.borrow().config);
             *self.shared.applied.lock() = Some((self.core.newest_index(), config));
             if self.saving.is_some() {
@@ -1097,7 +1102,6 @@ impl RaftTask {
             }
 
             let store = Arc::clone(&self.store);
-            self.saving_since = self.shared.clock.now();
             self.saving = Some(Box::pin(async move { (store.save(batch).await, what) }));
         }
     }

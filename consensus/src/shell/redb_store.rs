@@ -253,10 +253,6 @@ impl Store for RedbStore {
                 .map_err(failed)?
         })
     }
-
-    fn is_failing(&self) -> bool {
-        self.patience.failure.borrow().is_some()
-    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use super::redb_store::RedbStore;
 use crate::counts::RunNote;
 use crate::raft::bootstrap;
 use crate::raft::lost::OnDisks;
-use crate::raft::refound::{is_outdated, newest, others_vote};
+use crate::raft::refound::{newest, others_vote};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Incarnation, NodeId};
@@ -321,7 +321,6 @@ impl StateDir {
             self.disks.give_up();
         }
 
-        let seen = self.disks.epoch;
         let kept = self.disks.config.as_ref();
         let me = self.identity.node;
         let known = newest(&saved).ok();
@@ -330,7 +329,7 @@ impl StateDir {
             if later.is_some_and(|later| !others_vote(later, me) && !others_vote(config, me)) {
                 return Err(StateError::Outdated(dir.to_owned()));
             }
-            if !is_outdated(config, me, seen) && later.is_none() {
+            if !self.disks.outdate(&saved, config, me) {
                 return Ok(self);
             }
 

@@ -22,7 +22,6 @@ use cluster::{
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The layers that the nodes have reported, each with the node, its incarnation and the epoch.
@@ -58,7 +57,6 @@ impl Store for SlowStore {
 struct FullStore {
     inner: Arc<MemoryStore>,
     full: watch::Receiver<bool>,
-    has_errors: Arc<AtomicBool>,
 }
 
 impl Store for FullStore {
@@ -72,9 +70,6 @@ impl Store for FullStore {
             self.inner.save(batch).await
         })
     }
-    fn is_failing(&self) -> bool {
-        *self.full.borrow() && self.has_errors.load(Ordering::Relaxed)
-    }
 }
 
 struct World {
@@ -82,8 +77,6 @@ struct World {
     slow: bool,
     /// Whether each node's disk is full.
     full: BTreeMap<u32, watch::Sender<bool>>,
-    /// Whether a full disk returns errors. Otherwise its saves only seem to be slow.
-    has_errors: Arc<AtomicBool>,
     net: SimNet,
     stores: BTreeMap<u32, Arc<MemoryStore>>,
     disks: BTreeMap<u32, OnDisks>,
@@ -118,7 +111,6 @@ impl World {
         let mut world = World {
             slow: false,
             full: BTreeMap::new(),
-            has_errors: Arc::default(),
             net: SimNet::new(seed),
             stores: BTreeMap::from([(1, store)]),
             disks: BTreeMap::new(),
@@ -209,7 +201,6 @@ impl World {
                 Arc::new(FullStore {
                     inner: Arc::clone(&self.stores[&id]),
                     full,
-                    has_errors: Arc::clone(&self.has_errors),
                 })
             },
             transport: self.net.endpoint(NodeId(id), Incarnation(*life)),
@@ -306,6 +297,7 @@ impl World {
                 config.epoch,
                 MirrorId(0),
                 Some(Config::clone(&config)),
+                None,
             );
         }
 

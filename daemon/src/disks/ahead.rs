@@ -48,7 +48,7 @@ pub(crate) async fn front_may_have_served(ssd: &Arc<Ssd>, id: FrontId, disk: [u8
         Err(error) => return !matches!(error, OpenError::NoFront { .. }),
     };
     match config_copy::read(&front).await {
-        Ok(Some((_, on_disk))) => on_disk.disks.values().any(|own| own.uuid == disk),
+        Ok(Some(on_disk)) => on_disk.config.disks.values().any(|own| own.uuid == disk),
         Ok(None) => false,
         Err(_) => true,
     }

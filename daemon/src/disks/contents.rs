@@ -49,7 +49,7 @@ pub(crate) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
             let config = config_copy::read(device).await.context(what)?;
             let name = config.map_or_else(
                 || "a Pulsar cluster".into(),
-                |(_, config)| format!("the Pulsar cluster {}", config.name),
+                |copy| format!("the Pulsar cluster {}", copy.config.name),
             );
             return Ok(Contents::Pulsar(Box::new(label), format!("data of {name}")));
         }

@@ -202,15 +202,15 @@ pub async fn carried(path: &Path) -> Vec<(Option<[u8; 16]>, Config)> {
             let ssd = Ssd::new(path.display().to_string(), Arc::new(device), label);
             for (id, disk) in ssd.fronts() {
                 if let Ok(front) = ssd.open_front(id, disk).await
-                    && let Ok(Some((_, config))) = config_copy::read(&front).await
+                    && let Ok(Some(copy)) = config_copy::read(&front).await
                 {
-                    carried.push((Some(disk), config));
+                    carried.push((Some(disk), copy.config));
                 }
             }
         }
         None => {
-            if let Ok(Some((_, config))) = config_copy::read(&device).await {
-                carried.push((uuid, config));
+            if let Ok(Some(copy)) = config_copy::read(&device).await {
+                carried.push((uuid, copy.config));
             }
         }
     }

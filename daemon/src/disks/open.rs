@@ -7,8 +7,8 @@ use super::labels::{self, Labels, UnsavedLabels};
 use super::late::LateDevice;
 use super::ssds::{Missing, Ssds};
 use crate::settings::Settings;
-use cluster::config::Config;
 use consensus::raft::lost::OnDisks;
+use mirror::config_copy::ConfigCopy;
 use mirror::format::halves::{BackLabel, Half};
 use mirror::format::{OpenError, read_label};
 use mirror::{BlockDevice, FileDevice, MirrorOptions, OpenDisk, SplitDevice, Ssd, config_copy};
@@ -185,12 +185,14 @@ pub(crate) async fn open_all(
 
     for (name, replay) in replays {
         match replay.await.unwrap_or_else(|e| Err(e.into())) {
-            Ok((device, config)) => {
+            Ok((device, carried)) => {
+                let store = carried.as_ref().and_then(|copy| copy.store);
                 opened.on_disks.add(
                     device.uuid,
                     device.disk.epoch(),
                     device.disk.newest_mirror(),
-                    config,
+                    carried.map(|copy| copy.config),
+                    store,
                 );
                 if let Some(position) = device.disk.position() {
                     opened.on_disks.note_position(device.uuid, position);
@@ -312,7 +314,7 @@ async fn replay(
     Whole { place, device, .. }: Whole,
     cluster: [u8; 16],
     options: MirrorOptions,
-) -> Result<(Device, Option<Config>), Unusable> {
+) -> Result<(Device, Option<ConfigCopy>), Unusable> {
     let slow = |_| Unusable::Slow(place.clone().into());
     let limit = options.silence_max;
     let label = timeout(limit, read_label(&*device)).await.map_err(slow)??;
@@ -327,9 +329,7 @@ async fn replay(
         tracing::warn!("disk {place}: its copy of the configuration is unreadable: {error}");
         None
     });
-    let config = carried
-        .map(|(_, config)| config)
-        .filter(|config| config.cluster == cluster);
+    let carried = carried.filter(|copy| copy.config.cluster == cluster);
 
     let disk = match OpenDisk::open(device, cluster, options).await {
         Err(OpenError::Io(error)) => return Err(Unusable::of(&error, place.as_ref())),
@@ -342,7 +342,7 @@ async fn replay(
             blocks,
             disk,
         },
-        config,
+        carried,
     ))
 }
 

@@ -5,7 +5,7 @@
 //! the two halves of the blocks between the labels and the log, written one after the other;
 //! the higher valid number wins
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32)
-//!   | configuration (postcard)
+//!   | configuration (postcard) | from level 15 on, the position of the node's store (postcard)
 //! ```
 //!
 //! Invariants: a cluster never reads it while it runs. People and checks of stopped clusters use
@@ -17,8 +17,9 @@
 use crate::BlockDevice;
 use crate::format::{LOG_START, OpenError, read_label};
 use bytes::Bytes;
-use cluster::config::Config;
 use cluster::config::stored::Config2;
+use cluster::config::{Config, Level};
+use cluster::node::StorePosition;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use std::io;
 
@@ -30,6 +31,17 @@ const HEADER_BYTES: usize = 56;
 /// The first block after the labels.
 const FIRST: u64 = 2;
 
+/// The contents of a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigCopy {
+    /// The higher number wins.
+    pub number: u64,
+    /// The configuration.
+    pub config: Config,
+    /// How far the node's store had got when the disk took the configuration.
+    pub store: Option<StorePosition>,
+}
+
 /// The number of blocks that a disk has for one copy.
 async fn free_space(device: &dyn BlockDevice) -> u64 {
     (read_label(device)
@@ -40,10 +52,19 @@ async fn free_space(device: &dyn BlockDevice) -> u64 {
 }
 
 /// Encodes a copy. Returns `None` if it needs more than `free_space` blocks.
-pub fn encode(config: &Config, number: u64, free_space: u64) -> Option<Bytes> {
-    let body = config
+pub fn encode(
+    config: &Config,
+    store: Option<StorePosition>,
+    number: u64,
+    free_space: u64,
+) -> Option<Bytes> {
+    let mut body = config
         .append_sections(postcard::to_allocvec(config).ok()?)
         .ok()?;
+    if let Some(store) = store.filter(|_| config.level >= Level::GUARDS) {
+        body = postcard::to_extend(&store, body).ok()?;
+    }
+
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
     if blocks as u64 > free_space {
         return None;
@@ -60,8 +81,8 @@ pub fn encode(config: &Config, number: u64, free_space: u64) -> Option<Bytes> {
     Some(Bytes::from(bytes))
 }
 
-/// Decodes a copy, with its number.
-pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
+/// Decodes a copy.
+pub fn decode(bytes: &[u8]) -> Option<ConfigCopy> {
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let number = |at: usize| Some(u32::from_le_bytes(header.get(at..at + 4)?.try_into().ok()?));
     let format = number(8)?;
@@ -74,26 +95,30 @@ pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
         return None;
     }
 
+    let mut store = None;
     let config = match format {
         1 => postcard::from_bytes::<Config2>(body).ok()?.into(),
         _ => {
             let (mut config, rest) = postcard::take_from_bytes::<Config>(body).ok()?;
-            config.read_sections(rest).ok()?;
+            let rest = config.read_sections(rest).ok()?;
+            if config.level >= Level::GUARDS && !rest.is_empty() {
+                store = Some(postcard::from_bytes(rest).ok()?);
+            }
             config
         }
     };
-    Some((
-        u64::from_le_bytes(header.get(16..24)?.try_into().ok()?),
+    Some(ConfigCopy {
+        number: u64::from_le_bytes(header.get(16..24)?.try_into().ok()?),
         config,
-    ))
+        store,
+    })
 }
 
-/// Reads the newest configuration that a disk carries, with its number. Returns `None` if there is
-/// none.
+/// Reads the newest configuration that a disk carries. Returns `None` if there is none.
 ///
 /// # Errors
 /// If a copy cannot be read, and the disk has no other one.
-pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, Config)>>> {
+pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<ConfigCopy>>> {
     Box::pin(async move {
         let mut found = Vec::new();
         let mut unreadable = None;
@@ -105,19 +130,15 @@ pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, C
             }
         }
 
-        match (
-            found.into_iter().max_by_key(|(number, _)| *number),
-            unreadable,
-        ) {
+        match (found.into_iter().max_by_key(|copy| copy.number), unreadable) {
             (None, Some(e)) => Err(e),
             (newest, _) => Ok(newest),
         }
     })
 }
 
-/// A copy with its number. One that was never written is `None`, and a damaged one is the error
-/// `InvalidData`.
-type ReadCopy = io::Result<Option<(u64, Config)>>;
+/// A copy that was never written is `None`, and a damaged one is the error `InvalidData`.
+type ReadCopy = io::Result<Option<ConfigCopy>>;
 
 /// Reads both copies.
 pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [ReadCopy; 2]> {
@@ -134,7 +155,7 @@ async fn read_copy(
     device: &dyn BlockDevice,
     place: u64,
     free_space: u64,
-) -> io::Result<Option<(u64, Config)>> {
+) -> io::Result<Option<ConfigCopy>> {
     let head = device.read(place, 1).await?;
     if head.iter().all(|byte| *byte == 0) {
         return Ok(None);
@@ -159,7 +180,7 @@ async fn read_copy(
 
 /// Whether a disk has space for a copy of this configuration.
 pub fn has_space<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, bool> {
-    Box::pin(async move { encode(config, 0, free_space(device).await).is_some() })
+    Box::pin(async move { encode(config, None, 0, free_space(device).await).is_some() })
 }
 
 /// Writes a configuration, or skips it if it is too large. Both copies get it, so that one bad
@@ -168,7 +189,10 @@ pub fn has_space<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFutu
 /// # Errors
 /// If the disk cannot be read or written.
 pub fn write<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, io::Result<()>> {
-    Box::pin(async move { Carried::read(device).await?.replace(device, config).await })
+    Box::pin(async move {
+        let mut carried = Carried::read(device).await?;
+        carried.replace(device, config, None).await
+    })
 }
 
 /// The newest copy of a disk. Its only writer need not read it again.
@@ -199,9 +223,9 @@ impl Carried {
             }
         }
 
-        let is_redundant = matches!(&found[..], [(_, first), (_, second)] if first == second);
-        let newest = found.into_iter().max_by_key(|(number, _)| *number);
-        let (number, config) = newest.unzip();
+        let is_redundant = matches!(&found[..], [first, second] if first.config == second.config);
+        let newest = found.into_iter().max_by_key(|copy| copy.number);
+        let (number, config) = newest.map(|copy| (copy.number, copy.config)).unzip();
         Ok(Carried {
             free_space,
             number: number.unwrap_or(0),
@@ -214,9 +238,10 @@ impl Carried {
         &mut self,
         device: &dyn BlockDevice,
         config: &Config,
+        store: Option<StorePosition>,
     ) -> io::Result<()> {
         for number in [self.number + 1, self.number + 2] {
-            let Some(bytes) = encode(config, number, self.free_space) else {
+            let Some(bytes) = encode(config, store, number, self.free_space) else {
                 tracing::warn!(
                     "the configuration is too large to store on the disks as well; offline checks \
                      will need the state directory"
@@ -259,7 +284,7 @@ mod tests {
                 .await
                 .unwrap();
             assert_eq!(
-                read(&device).await.unwrap().map(|(_, found)| found),
+                read(&device).await.unwrap().map(|found| found.config),
                 Some(config.clone())
             );
         }
@@ -269,7 +294,9 @@ mod tests {
     fn malformed_copies_are_refused() {
         assert!(decode(b"").is_none());
         assert!(decode(&[0xff; 4096]).is_none());
-        let mut bytes = encode(&test_config(3, 2, 1 << 18), 1, 3).unwrap().to_vec();
+        let mut bytes = encode(&test_config(3, 2, 1 << 18), None, 1, 3)
+            .unwrap()
+            .to_vec();
         bytes[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
         assert!(decode(&bytes).is_none());
     }
@@ -298,7 +325,8 @@ mod tests {
 
         for number in [2, 4] {
             write(&device, &config).await.unwrap();
-            assert!(read(&device).await.unwrap() == Some((number, config.clone())));
+            let found = read(&device).await.unwrap().unwrap();
+            assert!(found.number == number && found.config == config);
         }
     }
 }

@@ -405,7 +405,8 @@ impl Mirror {
         let is_new = core.label().epoch == Epoch(0);
         let disk = Disk::start(device, core, self.on_news(id), &tasks);
         if !self.options.is_offline {
-            config_sync::follow(id, Arc::clone(&disk), self.cluster.view(), &tasks);
+            let cluster = Arc::clone(&self.cluster);
+            config_sync::follow(id, Arc::clone(&disk), cluster.view(), cluster, &tasks);
         }
         self.server.add_disk(id, Arc::clone(&disk));
 

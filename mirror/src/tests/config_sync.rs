@@ -21,7 +21,7 @@ impl World {
     async fn carried(&self, n: u32) -> Config {
         let image = self.disks[&n].fork();
         image.crash_keeping(|_, _| false);
-        config_copy::read(&image).await.unwrap().unwrap().1
+        config_copy::read(&image).await.unwrap().unwrap().config
     }
 
     async fn all_carry_it(&self) {
@@ -223,7 +223,8 @@ async fn a_replay_keeps_the_later_copy() {
         member: false,
     };
     let (_views, views) = cluster::watch::channel(Arc::new(view));
-    crate::shell::mirror::config_sync::follow(DiskId(1), disk, views, &tasks);
+    let cluster = world.nodes[&1].0.clone();
+    crate::shell::mirror::config_sync::follow(DiskId(1), disk, views, cluster, &tasks);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(world.carried(3).await.epoch, later.epoch);
 }

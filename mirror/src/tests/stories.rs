@@ -540,7 +540,7 @@ async fn late_repairs_never_replace_newer_versions() {
 
     let old = found[0].current().unwrap();
     let late = found[0].states().map(|copy| Replacement::of(copy, old));
-    inquiry.repair(late.collect()).await;
+    inquiry.replace(late.collect()).await;
     assert_eq!(read(&a, 1).await, 8);
     world.copies_agree().await;
 }
@@ -561,7 +561,7 @@ async fn a_repair_ends_with_its_epoch() {
 
     // The disk accepts the repair, but never replies.
     world.disks[&2].freeze();
-    let repair = inquiry.repair(vec![Replacement {
+    let repair = inquiry.replace(vec![Replacement {
         disk: DiskId(2),
         bad: Version(0),
         block: found[0].current().unwrap().clone(),

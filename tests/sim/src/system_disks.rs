@@ -3,10 +3,10 @@
 //!
 //! The rules:
 //! - The change ends although the store stays sick, and the programs of the other nodes continue.
-//! - A store that is merely slow causes no failover.
-//! - The status of the other nodes names a node whose store fails, also after it has stepped back.
+//! - No sick store causes a failover, and the status of the other nodes names one that fails.
 //! - A node keeps serving if the death of another node's disk leaves it with a last copy. It may
-//!   then lose its power, and start with a store that lacks the epochs in which it has served.
+//!   then lose its power, and start with a store that lacks the epochs in which it has served. It
+//!   keeps that store and its vote.
 //! - The node returns by itself, and each synced file survives.
 
 use super::deaths::{Death, Files, Victim};
@@ -70,13 +70,16 @@ enum Ending {
     DiskReturns,
     PowerOff,
     Blackout,
+    /// The node with the dead disk stays off for a while, so the others need the sick one's vote.
+    BlackoutWithoutPartner,
 }
 
-const ENDINGS: [(Ending, &str); 4] = [
+const ENDINGS: [(Ending, &str); 5] = [
     (Ending::StoreRecovers, "last copy: the store recovers"),
     (Ending::DiskReturns, "last copy: the dead disk returns"),
     (Ending::PowerOff, "last copy: start with the old store"),
     (Ending::Blackout, "last copy: blackout"),
+    (Ending::BlackoutWithoutPartner, "last copy: its vote counts"),
 ];
 
 /// The store of a node, on its system disk.
@@ -103,10 +106,6 @@ impl Store for SystemDisk {
             }
             self.store.save(batch).await
         })
-    }
-
-    fn is_failing(&self) -> bool {
-        *self.sickness.borrow() == Some(Sickness::Fails)
     }
 }
 
@@ -170,8 +169,8 @@ async fn suffer(
         world.start_together(&[restarted]).await?;
     }
 
-    // Two saves may each get the longest patience, and a new leader needs time too.
-    let wait_max = Timing::quick().absent * 5;
+    // A sick leader hands its office over first.
+    let wait_max = Timing::quick().absent;
     let node = world.node(healthy[0]).ok_or("a node is down")?;
     let mounts = Vec::from_iter(healthy.iter().filter_map(|node| world.fs(*node)));
     let changing = make(change, node.clone(), world.rng.next_u64());
@@ -186,10 +185,7 @@ async fn suffer(
     set_sickness(world, sick, None);
     world.returned().await?;
     if world.newest().life_of(world.id(sick)) != life {
-        world.cover("a node has stepped back");
-        if sickness == Sickness::Slow {
-            return Err("a slow store has caused a failover".into());
-        }
+        return Err("a sick store has caused a failover".into());
     }
 
     if let Some((fs, _)) = world.newest().fs_named(SECOND_FS) {
@@ -200,6 +196,15 @@ async fn suffer(
     world.until("all are in sync", World::in_sync).await?;
     let returned = world.fs(sick).ok_or("a node is down")?;
     files.check(&returned).await
+}
+
+/// Ends the sickness while the node is off. Its next daemon must keep the store.
+async fn repair_system_disk(world: &mut World, node: usize) -> Result<(), String> {
+    set_sickness(world, node, None);
+    if world.do_disks_outdate_store(node).await? {
+        return Err("a power failure has cost the sick node its store".into());
+    }
+    Ok(())
 }
 
 /// Two nodes that have the only two copies of a mirror.
@@ -234,7 +239,7 @@ async fn suffer_with_last_copy(
     set_sickness(world, sick, Some(sickness));
     victim.strike(world, Death::Vanishes);
 
-    let wait_max = Timing::quick().absent * 5;
+    let wait_max = Timing::quick().absent;
     files.save_some(&mounts, wait_max).await?;
     let is_out = |world: &World| world.newest().disks.values().any(DiskInfo::is_out);
     world.until("the disk is out", is_out).await?;
@@ -242,14 +247,8 @@ async fn suffer_with_last_copy(
     // The sick node must also learn the result of its own request.
     let node = world.node(sick).ok_or("a node is down")?;
     let number = world.rng.next_u64();
-    let taken = within("a snapshot", snapshots::take(node, number)).await?;
-    if sickness == Sickness::Slow {
-        // Each epoch of the healing waits for a slow store. The snapshot may then give up.
-        files.save_some(&mounts, wait_max).await?;
-    } else {
-        taken?;
-        files.save_some(&mounts, Duration::ZERO).await?;
-    }
+    within("a snapshot", snapshots::take(node, number)).await??;
+    files.save_some(&mounts, Duration::ZERO).await?;
     if world.newest().life_of(world.id(sick)) != life {
         return Err("the node with the last copies has stepped back".into());
     }
@@ -262,13 +261,22 @@ async fn suffer_with_last_copy(
         Ending::DiskReturns => {}
         Ending::PowerOff => {
             world.power_off(sick);
-            set_sickness(world, sick, None);
+            repair_system_disk(world, sick).await?;
             world.start(sick).await?;
         }
         Ending::Blackout => {
             world.blackout();
-            set_sickness(world, sick, None);
+            repair_system_disk(world, sick).await?;
             world.start_together(&world.down()).await?;
+        }
+        Ending::BlackoutWithoutPartner => {
+            world.blackout();
+            repair_system_disk(world, sick).await?;
+            let mut returning = world.down();
+            returning.retain(|node| *node != partner);
+            world.start_together(&returning).await?;
+            world.recovered().await?;
+            world.start(partner).await?;
         }
     }
 
@@ -290,6 +298,7 @@ pub(super) async fn run(
     steps: usize,
     faults: bool,
 ) -> Result<(), String> {
+    world.until_newest_level().await?;
     let mut files = Files::default();
     let first = seed as usize % (SICKNESSES.len() * CHANGES.len()) * steps;
 

@@ -137,8 +137,8 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
         let copies = config_copy::read_both(&*device).await;
         let is_certain = copies.iter().all(Result::is_ok);
         let own = copies.into_iter().flatten().flatten();
-        let own = own.max_by_key(|(number, _)| *number);
-        let own = own.map(|(_, config)| config);
+        let own = own.max_by_key(|copy| copy.number);
+        let own = own.map(|copy| copy.config);
         if let Some(config) = own.clone() {
             if config.level > Level::OWN {
                 let why =

@@ -389,3 +389,30 @@ fn a_mixed_cluster_neither_waits_nor_counts() {
         assert!(site.net.stores.values().all(is_empty));
     }
 }
+
+/// n3 has followed a change in memory, and only its disks remember that.
+#[test]
+fn disks_keep_votes_from_older_logs() {
+    for is_witness_restored in [false, true] {
+        let mut site = Site::of(3);
+        let [witness, sick] = [1, 3].map(|id| site.image(id));
+        site.net.cores.remove(&3);
+        site.admit(2);
+        let rank = site.core(1).machine.config.rank();
+        site.power_failure();
+        site.restore(3, sick);
+        if is_witness_restored {
+            site.restore(1, witness);
+        }
+
+        site.net.start(3);
+        site.core(3).note_rank_of_disks(rank);
+        assert_eq!(site.boot(&[1]), !is_witness_restored);
+        if is_witness_restored {
+            let wait = site.core(1).cold_start().unwrap();
+            assert_eq!(wait.with_later_disks, [NodeId(3)]);
+            assert_eq!(site.core(3).proceed(), Err(ProceedError::NoMajority));
+            assert!(site.boot(&[2]));
+        }
+    }
+}

@@ -1,32 +1,23 @@
-//! Keeps a node that cannot save its state from holding up the others.
+//! Keeps a node whose store is slow, or cannot save at all, from holding up the others.
 //!
 //! Much work waits until all nodes have applied a change of the configuration: a recovery, a
 //! growth, a trim, a snapshot, a new tenant of a volume. The rule therefore looks at the log, and
-//! not at the kind of the change. A node whose save is overdue asks the leader for a preview of the
-//! new configuration, and then does one of two things:
+//! not at the kind of the change. A node that lags behind it asks the leader for a preview of the
+//! new configuration, and keeps serving by previews until its store has caught up.
 //!
-//! - If it has the last copy of some data, it uses that preview and all later ones, and keeps
-//!   serving. It cannot vote meanwhile. The copies of other sick nodes do not count, because those
-//!   nodes may be stepping back at this moment.
-//! - Otherwise it *steps back*. It falls silent, so the others declare it dead and continue. It
-//!   returns by itself after its next save.
+//! If no preview comes while an epoch waits, the node *steps back*. It falls silent, so the others
+//! declare it dead and continue. It returns by itself after its next save.
 //!
 //! Invariant: a node steps back only after the others have shown that they can do without its vote.
 
 use super::RaftTask;
 use crate::raft::Quorum;
-use cluster::config::Config;
-use cluster::ids::NodeId;
+use cluster::config::Level;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A save that fails gets this many times `retry`, so that a passing error causes no failover.
-const FAILING_FACTOR: u32 = 2;
-/// A save that is merely slow gets this many times `absent`, unless all work waits for it.
-const SLOW_FACTOR: u32 = 2;
-/// A peer counts as sick for this many times `absent` after it has asked for a preview. If it has
-/// stepped back, the configuration says so by then.
-const SICK_FACTOR: u32 = 4;
+/// A leader may lag for this many times `retry`, because it must give up its office for a preview.
+const LEADER_FACTOR: u32 = 2;
 
 /// The work of other nodes that waits for this node's store, and would continue without this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,38 +29,38 @@ enum HeldUp {
 }
 
 impl RaftTask {
-    /// Acts if the current save has held the other nodes up for too long.
+    /// Acts if the store has held the other nodes up for too long. A change takes several saves, so
+    /// the time runs on from one to the next.
     pub(super) fn hold_nobody_up(&mut self) {
+        let now = self.shared.clock.now();
+        let held_up = self.saving.as_ref().and_then(|_| self.held_up());
+        self.lagging_since = held_up.and(self.lagging_since.or(Some(now)));
         if self.shared.silent.load(Ordering::Acquire) || !self.needs_preview() {
             self.asking_since = None;
             return;
         }
 
-        let now = self.shared.clock.now();
         let asking_since = self.asking_since.get_or_insert(now);
         if !self.core.has_leader() {
             // Nobody can answer now, and nobody could declare this node dead either.
             *asking_since = now;
         }
 
-        // Only a cluster that keeps a history can check a preview.
-        let has_history = self.core.stamp().is_some();
-        if has_history && now.since(*asking_since) < self.shared.timing().absent {
+        if now.since(*asking_since) < self.shared.timing().absent {
             self.core.ask_for_preview();
-            return;
-        }
-
-        let is_needed = self.has_last_copy(&self.core.newest_machine().config);
-        match self.held_up() {
-            Some(HeldUp::Everything) => self.step_back(),
-            Some(HeldUp::Something) if !is_needed => self.step_back(),
-            _ => self.asking_since = None,
+        } else if held_up == Some(HeldUp::Everything) {
+            tracing::error!(
+                "this node cannot save the cluster's state: the other nodes continue without it \
+                 until it can"
+            );
+            self.shared.silent.store(true, Ordering::Release);
+        } else {
+            self.asking_since = None;
         }
     }
 
-    /// Decides by the leader's answer whether this node keeps serving. Its own configuration may
-    /// lack the very failure that has left it with a last copy.
-    pub(super) fn judge_preview(&mut self) {
+    /// Acts on the leader's answer, if this node still needs it.
+    pub(super) fn take_preview(&mut self) {
         let Some(preview) = self.core.take_offered_preview() else {
             return;
         };
@@ -77,17 +68,11 @@ impl RaftTask {
             return;
         }
 
-        // A node that has begun to use previews stays, because its copies are worth more than none.
         if !self.core.has_preview() {
-            if !self.has_last_copy(preview.config()) {
-                return self.step_back();
-            }
-            tracing::warn!(
-                "this node cannot save the cluster's state, but has the only current copy of some \
-                 data: it keeps serving, and follows the other voters without a vote"
+            tracing::info!(
+                "this node has not saved the cluster's state yet: it follows the others in memory"
             );
         }
-
         self.core.use_preview(preview);
         *self.shared.stamp.lock() = self.core.stamp();
         self.adopt();
@@ -98,31 +83,19 @@ impl RaftTask {
         if self.core.has_preview() {
             return self.core.lags_behind_leader();
         }
-
-        let waited = self.shared.clock.now().since(self.saving_since);
-        let is_overdue = |held_up| waited >= self.patience(held_up);
-        self.saving.is_some() && self.held_up().is_some_and(is_overdue)
+        let now = self.shared.clock.now();
+        let is_overdue = |since| now.since(since) >= self.patience();
+        self.lagging_since.is_some_and(is_overdue)
     }
 
-    /// Stops sending until the current save has ended.
-    fn step_back(&self) {
-        if self.saving.is_some() {
-            tracing::error!(
-                "this node cannot save the cluster's state: the other nodes continue without it \
-                 until it can"
-            );
-            self.shared.silent.store(true, Ordering::Release);
-        }
-    }
-
-    fn patience(&self, held_up: HeldUp) -> Duration {
+    fn patience(&self) -> Duration {
         let timing = self.shared.timing();
-        if self.store.is_failing() {
-            timing.retry * FAILING_FACTOR
-        } else if held_up == HeldUp::Everything {
-            timing.absent
+        // For rc.4: below level 15, a crash after a preview costs the node its store.
+        let keeps_store = self.core.machine().config.level >= Level::GUARDS;
+        if keeps_store && !self.core.status().leading {
+            timing.heartbeat
         } else {
-            timing.absent * SLOW_FACTOR
+            timing.retry * LEADER_FACTOR
         }
     }
 
@@ -144,21 +117,5 @@ impl RaftTask {
         let up = config.up();
         let can_go_on = voters.decides(|node| node != me && up.contains(&node));
         (is_left_behind && can_go_on).then_some(HeldUp::Something)
-    }
-
-    /// Whether some data would go out of reach with this node, once the other sick nodes have gone.
-    fn has_last_copy(&self, config: &Config) -> bool {
-        let now = self.shared.clock.now();
-        let sick_time = self.shared.timing().absent * SICK_FACTOR;
-        let is_sick = |node: NodeId| {
-            let asked = self.sick_peers.get(&node);
-            asked.is_some_and(|asked| now.since(*asked) < sick_time)
-        };
-        let is_going = |disk| !config.serves(disk) || config.node_of(disk).is_some_and(is_sick);
-        let is_own = |disk| config.node_of(disk) == Some(self.shared.me);
-
-        let lost_anyway = config.only_on(is_going);
-        let lost_with_this_node = config.only_on(|disk| is_going(disk) || is_own(disk));
-        lost_with_this_node.len() > lost_anyway.len()
     }
 }

@@ -30,31 +30,46 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_cannot_follow_steps_back() {
-    for (has_errors, time_max_s) in [(true, 8), (false, 27)] {
-        for is_leader in [false, true] {
-            let world = World::of(30, 3).await;
-            let followers = world.followers();
-            let healthy = followers[0];
-            let full = if is_leader {
-                world.leader().unwrap()
-            } else {
-                followers[1]
-            };
-            world.has_errors.store(has_errors, Ordering::Relaxed);
-            world.full[&full].send_replace(true);
-            world.change_on(healthy);
+async fn a_sick_node_follows_in_memory() {
+    for is_leader in [false, true] {
+        let world = past::upgrade(World::of(30, 3).await).await;
+        let followers = world.followers();
+        let healthy = followers[0];
+        let full = if is_leader {
+            world.leader().unwrap()
+        } else {
+            followers[1]
+        };
+        world.full[&full].send_replace(true);
+        world.change_on(healthy);
 
-            let go_on = |world: &World| {
-                let view = world.view(healthy).unwrap();
-                !view.config.nodes[&NodeId(full)].up && view.recovered == Layer::Fs
-            };
-            let took = world.until("the others continue", go_on).await;
-            assert!(took < Duration::from_secs(time_max_s), "{took:?}");
-            world.full[&full].send_replace(false);
-            world.settled(3).await;
-        }
+        let knows_it = |world: &World| !world.view(full).unwrap().config.tokens.is_empty();
+        let took = world
+            .until("the sick node knows the change", knows_it)
+            .await;
+        assert!(took < Timing::default().dead, "{took:?}");
+        world.keep_serving(Duration::from_secs(30)).await;
     }
+}
+
+/// A cluster without a history cannot check a preview.
+#[tokio::test(start_paused = true)]
+async fn a_node_without_previews_steps_back() {
+    let mut world = World::of(30, 5).await;
+    let [healthy, full, dead, ..] = world.followers()[..] else {
+        unreachable!("four nodes follow");
+    };
+    world.full[&full].send_replace(true);
+    world.kill(dead, true);
+
+    let go_on = |world: &World| {
+        let view = world.view(healthy).unwrap();
+        !view.config.nodes[&NodeId(full)].up && view.recovered == Layer::Fs
+    };
+    let took = world.until("the others continue", go_on).await;
+    assert!(took < Duration::from_secs(20), "{took:?}");
+    world.full[&full].send_replace(false);
+    world.settled(4).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +101,6 @@ async fn a_needed_node_keeps_serving() {
             world.settled(2).await;
         }
 
-        world.has_errors.store(true, Ordering::Relaxed);
         for id in &followers {
             world.full[id].send_replace(true);
         }
@@ -162,7 +176,6 @@ async fn two_sick_nodes_keep_their_mirror() {
         world.nodes[&leader].propose(creation).await.unwrap();
         world.settled(5).await;
 
-        world.has_errors.store(true, Ordering::Relaxed);
         for id in sick {
             world.full[id].send_replace(true);
             world.change_on(leader);

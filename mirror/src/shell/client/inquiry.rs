@@ -5,7 +5,9 @@
 use crate::api::{REGION_BLOCKS, Version};
 use crate::contents::singles;
 use crate::format::Digest;
-use crate::message::{Damage, FoundBlock, InspectionDepth, Reply, Request, WriteHead, WriteMode, Writer};
+use crate::message::{
+    Damage, FoundBlock, InspectionDepth, Reply, Request, WriteHead, WriteMode, Writer,
+};
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, check_found};
 use crate::shell::client::{Client, Source, digests_of};
 use crate::shell::tasks::parallel;
@@ -209,7 +211,9 @@ impl Inquiry<'_> {
     async fn read_regions_back(&self, disk: DiskId, blocks: Vec<u32>) -> Option<Vec<u32>> {
         let mut worn = Vec::new();
         for region in BTreeSet::from_iter(blocks.iter().map(|index| index / REGION_BLOCKS)) {
-            let (_, damaged) = self.inspect(disk, region, InspectionDepth::Contents).await?;
+            let (_, damaged) = self
+                .inspect(disk, region, InspectionDepth::Contents)
+                .await?;
             worn.extend(damaged.into_iter().filter(|index| blocks.contains(index)));
         }
         Some(worn)

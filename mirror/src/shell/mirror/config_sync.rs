@@ -25,7 +25,8 @@ use crate::shell::disk::Disk;
 use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
 use cluster::config::{Class, Config, Level};
-use cluster::{BoxFuture, DiskId, MirrorId, NodeId, VecSet, View, watch};
+use cluster::node::StorePosition;
+use cluster::{BoxFuture, Cluster, DiskId, MirrorId, NodeId, VecSet, View, watch};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -126,6 +127,7 @@ pub(crate) fn follow(
     id: DiskId,
     disk: Arc<Disk>,
     mut views: watch::Receiver<Arc<View>>,
+    cluster: Arc<dyn Cluster>,
     tasks: &Tasks,
 ) {
     let mut asked = disk.rounds.asked.subscribe();
@@ -150,7 +152,7 @@ pub(crate) fn follow(
             let view = views.borrow_and_update().clone();
             let wanted = Some((view.member, view.config.clone()));
             if last != wanted {
-                let stored = store(id, disk, carried, &view).await;
+                let stored = store(id, disk, carried, &view, cluster.store_position()).await;
                 carried = stored
                     .inspect_err(|e| {
                         tracing::warn!("cannot write the configuration to a disk: {e}")
@@ -183,6 +185,7 @@ async fn store(
     disk: &Disk,
     carried: Option<Carried>,
     View { config, member, .. }: &View,
+    position: Option<StorePosition>,
 ) -> io::Result<Carried> {
     let device = &*disk.device();
     let mut carried = match carried {
@@ -200,7 +203,7 @@ async fn store(
         _ => config.epoch.0 > 0,
     };
     if is_needed {
-        carried.replace(device, config).await?;
+        carried.replace(device, config, position).await?;
     }
 
     Ok(carried)

@@ -588,8 +588,8 @@ problem_codes! {
         without_quorum: WithoutQuorum::Local,
         meaning: "A node cannot write to its state directory: its system disk is full, read-only, \
             out of inodes, or hangs. The node does not count as a voter for \"can a node be \
-            lost?\". If it cannot follow a change of the cluster, it [steps \
-            back](../operate/troubleshooting.md#a-full-or-failing-system-disk) and counts as down.",
+            lost?\". It keeps serving, and [follows the others in \
+            memory](../operate/troubleshooting.md#a-full-or-failing-system-disk).",
         remedy: "Check that disk with `df`, `df -i` and `dmesg`, and do not stop another node \
             meanwhile. The node recovers by itself once it can write.",
     }
@@ -599,6 +599,16 @@ problem_codes! {
         meaning: "The file system that holds a node's state directory has less than 512 MiB and \
             less than 5 % free.",
         remedy: "Free some space there, before it becomes `cannot_save`.",
+    }
+    SystemDiskSlow = "system_disk_slow" {
+        topic: ProblemTopic::Space,
+        severity: Severity::Ok,
+        without_quorum: WithoutQuorum::Local,
+        meaning: "A node's system disk has taken more than a second for each of its last trial \
+            writes. The node [follows the others in \
+            memory](../operate/troubleshooting.md#a-full-or-failing-system-disk), so programs wait \
+            for it only while the cluster needs its vote.",
+        remedy: "Check the load and the health of that disk with `iostat -x` and `dmesg`.",
     }
     SnapshotsPaused = "snapshots_paused" {
         topic: ProblemTopic::Space,

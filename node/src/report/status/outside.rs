@@ -111,6 +111,10 @@ fn starting(status: &Status) -> Problem {
 
 fn cold_start(config: &Config, wait: &ColdStart) -> Problem {
     let absent = config.node_names(&wait.absent);
+    if !wait.has_majority && !wait.with_later_disks.is_empty() {
+        return later_disks(config, wait);
+    }
+
     let cause = if wait.restored.is_empty() {
         "too few of the nodes that ran last are back".to_owned()
     } else {
@@ -133,6 +137,25 @@ fn cold_start(config: &Config, wait: &ColdStart) -> Problem {
         (false, _) => "only if they are lost for good, 'pulsar recover' continues from here",
     };
     let action = format!("start {absent}, or check the network; {otherwise}");
+    Problem::new(ProblemCode::ColdStart, what, action)
+}
+
+/// A node has followed the others in memory, and none of those that have saved that state answers.
+fn later_disks(config: &Config, wait: &ColdStart) -> Problem {
+    let ahead = config.node_names(&wait.with_later_disks);
+    let what = format!(
+        "the cluster waits for the newest state: the disks of {ahead} have worked under a later \
+         one than any running node has saved"
+    );
+
+    let first = config.node_name(wait.with_later_disks[0]);
+    let mut action =
+        format!("on {first}, run 'pulsar stop', 'pulsar recover --accept-loss' and 'pulsar start'");
+    if !wait.absent.is_empty() {
+        let absent = config.node_names(&wait.absent);
+        action =
+            format!("start {absent}, or check the network; only if that is impossible: {action}");
+    }
     Problem::new(ProblemCode::ColdStart, what, action)
 }
 
@@ -290,6 +313,7 @@ mod tests {
                 restored: vec![NodeId(1)],
                 absent: vec![NodeId(3)],
                 has_majority,
+                ..ColdStart::default()
             });
             let own = Findings {
                 cold_start,

@@ -86,6 +86,14 @@ pub(crate) fn doubts_about_stop(
     failures.iter().map(describe).collect()
 }
 
+/// The note of a node whose trial writes are slow.
+pub(crate) fn slow_system_disk() -> Problem {
+    let what = "the system disk takes more than a second for a small write";
+    let action = "check its load and its health ('iostat -x', 'dmesg'); programs wait for it when \
+                  the cluster needs the vote of its node";
+    Problem::new(ProblemCode::SystemDiskSlow, what, action)
+}
+
 fn problem(config: &Config, node: NodeId, effect: &str, failure: &str) -> Problem {
     let name = node_name(config, node);
     let what = format!("node {name} cannot save its state{effect}: {failure}");

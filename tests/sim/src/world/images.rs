@@ -5,11 +5,14 @@ use super::{Machine, World, WorldOptions};
 use crate::bay::Device;
 use cluster::member_list::MemberList;
 use cluster::{Cluster, Config, Incarnation};
+use consensus::raft::refound::newest;
 use consensus::shell::driver::ClusterNode;
 use consensus::store::{MemoryStore, Saved, Store};
+use mirror::config_copy;
 use node::report::status::ProblemCode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// A machine as a power failure would have left it.
 pub(crate) struct Image {
@@ -168,6 +171,28 @@ impl World {
         }
     }
 
+    /// Reads a stopped node's disks for its next process, as a daemon does. Returns whether that
+    /// would give its store up.
+    pub(crate) async fn do_disks_outdate_store(&mut self, node: usize) -> Result<bool, String> {
+        let machine = &mut self.nodes[node];
+        let is_alive = Arc::new(AtomicBool::new(true));
+        for device in machine.bay.all() {
+            let label = device.label().await.map_err(|error| error.to_string())?;
+            let whole = device.joined(&is_alive).await;
+            let whole = whole.map_err(|error| error.to_string())?;
+            let copy = config_copy::read(&*whole).await;
+            let copy = copy.map_err(|error| error.to_string())?;
+            let store = copy.as_ref().and_then(|copy| copy.store);
+            let config = copy.map(|copy| copy.config);
+            let disks = &mut machine.on_disks;
+            disks.add(device.uuid, label.epoch, label.newest, config, store);
+        }
+
+        let saved = machine.store.load().map_err(|error| error.to_string())?;
+        let config = newest(&saved).map_err(|error| error.to_string())?;
+        Ok(machine.on_disks.outdate(&saved, &config, machine.id))
+    }
+
     /// Does what `pulsar recover --rejoin` does.
     async fn rejoin(&mut self, node: usize) -> Result<(), String> {
         let config = self.view(node).ok_or("the node is down")?.config.clone();
@@ -179,7 +204,7 @@ impl World {
             let carried = Some(Config::clone(&config));
             machine
                 .on_disks
-                .add(device.uuid, label.epoch, label.newest, carried);
+                .add(device.uuid, label.epoch, label.newest, carried, None);
         }
         machine.on_disks.give_up();
         machine.member_list = MemberList::from(&*config);

@@ -55,7 +55,7 @@ fn du_prints_no_control_character() {
     script(
         r#"
 name=$(printf 'n1/a\033[31mb'); mkdir "$name"; pulsar quota set "$name"; touch "$name/file"
-{ pulsar du "$name"; pulsar du --scan n1; pulsar du "$name/file" || pulsar du "$name/none" || true; } >said 2>&1
+set +x; { pulsar du "$name"; pulsar du --scan n1; pulsar du "$name/file" || pulsar du "$name/none" || true; } >said 2>&1; set -x
 test "$(grep -c 31mb said)" -ge 4; test -z "$(grep "$(printf '\033')" said)"
 "#,
     );

@@ -200,6 +200,39 @@ fn no_worn_disk_gets_the_only_copy() {
     drop(cluster);
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_advice_replaces_a_worn_disk() {
+    let cluster = cluster_of(3, "1G");
+    write_files(&cluster.mount(2));
+    sh(&cluster.mount(2), "sync -f .");
+    cluster.stop(&[1, 2, 3]);
+    let found = [1, 2, 3].map(|node| places(&cluster.disk(node)));
+    let worn = (1..=3).find(|node| found[node - 1].contains_key(&(0, 0)));
+    let worn = worn.expect("a disk has the block");
+    let disk = BadDisk::below(&cluster, worn);
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+
+    disk.order(&format!("read EIO {}", found[worn - 1][&(0, 0)]));
+    on(&cluster, 1, "scrub start");
+    cluster.wait_status(1, "the disk is worn", SOON, |status| {
+        has_problem(status, "disk_worn") && status["data_safe"]["level"] != "ok"
+    });
+    cluster.stop(&[worn]);
+    cluster.start(&[worn]);
+    cluster.wait_status(1, "it stays worn", SOON, |status| {
+        has_problem(status, "disk_worn")
+    });
+
+    let new = cluster.dir().join("new.img");
+    let advice = format!("disk replace d{worn} {}:1G", new.display());
+    on(&cluster, worn, &advice);
+    cluster.wait_healthy();
+    assert_eq!(unreadable(&cluster.mount(worn)), BTreeSet::new());
+    drop(cluster);
+}
+
 /// The space that stand-ins leave free below the disk of `add_sparse_disk`.
 const MARGIN_MIB: u64 = 60;
 

@@ -30,15 +30,13 @@ on 2 restart 2>&1 | tee refusal | grep 'Read-only.*could not start'; test "$(gre
 echo n | script -qec "'$program' --config state/n2/pulsar.toml stop" /dev/null | grep 'pulsard cannot start again'
 on 3 restart 2>&1 | grep 'no majority without n3'
 
-soon 'says "node n2 .* is down"'
-head -c 1M /dev/zero > n1/file; sync n1/file
-says 'n2 cannot save'
-soon 'on 2 status | grep -A1 cut_off | grep "solve cannot_save"'
+for node in 1 2 3; do head -c 1M /dev/zero > n$node/file$node; timeout 40 sync n$node/file$node; done
+says 'n2 cannot save'; test -z "$(says node_down)"
 echo n | script -qec "'$program' --config state/n3/pulsar.toml stop" /dev/null | grep 'no majority without n3'
 "#;
 
 /// The disk of n3 dies, so n2 has the last copies although it cannot save the new epoch. Its next
-/// daemon finds a store that is older than its disk.
+/// daemon finds a store that is older than its disk, and n1 needs its vote.
 const LAST_COPY: &str = r#"
 own_disk; head -c 4M /dev/urandom > old/data
 save() { timeout 40 sh -c "cp old/data $1 && sync $1 $(dirname $1)"; }
@@ -51,10 +49,10 @@ for node in 1 2 3; do save n$node/after$node; done
 on 2 mkfs second; soon 'says "n2 cannot save"'
 test -z "$(says 'node_down')"
 
-"$program" dev --dir . kill 2; umount -l $state; cp system.img repaired.img
+"$program" dev --dir . kill 1 2 3; rm state/n?/control.run; umount -l $state; cp system.img repaired.img
 e2fsck -fy repaired.img || test $? = 1
-mount -o loop repaired.img $state; on 2 start
-soon '! says "node_down\|cannot_save"'; save n2/later
+mount -o loop repaired.img $state; "$program" dev --dir . start 1 2
+save n2/later; test ! -e $state/raft.redb.old; test -z "$(says cannot_save)"
 for file in before after1 after2 after3 later; do cmp old/data n2/$file; done
 "#;
 
@@ -94,9 +92,17 @@ timeout 10 "$program" --config state/n2/pulsar.toml history | grep 'allow --none
 const HANGING: &str = r#"
 own_disk; trap 'fsfreeze -u $state || true; on 2 stop || true; umount -l $state' EXIT
 fsfreeze -f $state; on 1 mkfs second
-soon 'says "n2 cannot save.*has not ended"'; soon 'says "node n2 .* is down"'
+soon 'says "n2 cannot save.*has not ended"'; test -z "$(says node_down)"
 on 2 restart 2>&1 | grep 'has not ended.*could not start'
 fsfreeze -u $state; soon 'on 1 status -x'
+"#;
+
+/// Two trial writes in a row wait for a thaw.
+const SLOW: &str = r#"
+own_disk; trap 'fsfreeze -u $state || true; on 2 stop || true; umount -l $state' EXIT
+for trial in 1 2; do fsfreeze -f $state; on 1 status --probe & sleep 2; fsfreeze -u $state; wait $! || true; done
+on 1 status | grep 'on n2.*system_disk_slow'; on 1 status -x
+on 1 status --probe; test -z "$(says system_disk_slow)"
 "#;
 
 /// The store grows within its reserve, and the record of losses needs no new file.
@@ -143,7 +149,7 @@ fn run(script: &str) {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_read_only_node_steps_back() {
+fn a_read_only_node_keeps_serving() {
     run(READ_ONLY);
 }
 
@@ -173,8 +179,14 @@ fn a_hanging_record_stops_no_daemon() {
 
 #[test]
 #[ignore = "long: takes most of a minute"]
-fn a_hanging_node_steps_back_and_returns() {
+fn a_hanging_node_keeps_serving() {
     run(HANGING);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_slow_system_disk_gets_a_note() {
+    run(SLOW);
 }
 
 #[test]

@@ -176,7 +176,9 @@ fn a_lone_voter_waits_only_after_boots() {
     let cause = cause_of_wait(&cluster, 1);
     assert!(cause.contains("waits for n2"), "{cause}");
     pulsar(&cluster, 1, &["proceed"]);
-    cluster.start(&[1]);
+    soon("the mount is back", || {
+        cluster.mount(1).join("file").exists()
+    });
     assert_eq!(sh(&cluster.mount(1), "cat file"), "monday");
 
     // A partner that was down has nothing newer.

@@ -4,6 +4,7 @@
 use crate::common::*;
 use crate::recovery::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh};
+use mirror::config_copy::ConfigCopy;
 use mirror::{FileDevice, config_copy};
 
 /// A cluster with a backup of its state directories, and a file that is newer than that.
@@ -25,7 +26,7 @@ fn backed_up() -> RealCluster {
 fn disks_agree(cluster: &RealCluster) -> bool {
     let read = async |node| {
         let device = FileDevice::open_read_only(cluster.disk(node)).expect("a disk");
-        let (_, config) = config_copy::read(&device)
+        let ConfigCopy { config, .. } = config_copy::read(&device)
             .await
             .expect("a read")
             .expect("a configuration");
@@ -168,7 +169,7 @@ fn acknowledged_commands_are_on_all_disks() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let carried = |node| {
         let device = FileDevice::open_read_only(cluster.disk(node)).expect("a disk");
-        let (_, config) = runtime
+        let ConfigCopy { config, .. } = runtime
             .block_on(config_copy::read(&device))
             .expect("a read")
             .expect("a configuration");
@@ -205,7 +206,7 @@ fn lost_snapshots_leave_later_ones_correct() {
 
     let forget = async |node| {
         let device = FileDevice::open(cluster.disk(node)).expect("a disk");
-        let (_, mut config) = config_copy::read(&device)
+        let ConfigCopy { mut config, .. } = config_copy::read(&device)
             .await
             .expect("a read")
             .expect("a configuration");

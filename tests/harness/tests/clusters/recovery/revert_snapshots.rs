@@ -93,7 +93,10 @@ fn images_keep_the_snapshots_before_them() {
     }
     take(&cluster, 'a');
     take(&cluster, 'b');
-    write_synced(&cluster.mount(1).join("later"), b"later");
+    // The recovery gives the last write a new epoch, so only an earlier one proves anything.
+    for name in ["later", "last"] {
+        write_synced(&cluster.mount(1).join(name), b"later");
+    }
     back_up(&cluster, 2);
     take(&cluster, 'c');
     cluster.stop(&[2]);

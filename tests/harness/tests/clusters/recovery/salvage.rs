@@ -3,6 +3,7 @@
 
 use harness::baddisk::BadDisk;
 use harness::cluster::{Options, Output, RealCluster, run, sh};
+use mirror::config_copy::ConfigCopy;
 use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -218,7 +219,7 @@ fn offline_tools_refuse_a_newer_level() {
     let raise = async {
         let device = mirror::FileDevice::open(cluster.disk(1))?;
         let found = mirror::config_copy::read(&device).await?;
-        let (_, mut config) = found.expect("a configuration");
+        let ConfigCopy { mut config, .. } = found.expect("a configuration");
         config.level = cluster::config::Level::OWN.next();
         mirror::config_copy::write(&device, &config).await
     };
@@ -261,7 +262,7 @@ fn repairs_refuse_a_configuration_without_growth() {
         .block_on(async {
             for disk in &disks {
                 let device = mirror::FileDevice::open(disk).expect("a disk");
-                let (_, mut config) = mirror::config_copy::read(&device)
+                let ConfigCopy { mut config, .. } = mirror::config_copy::read(&device)
                     .await
                     .expect("a read")
                     .expect("a configuration");

@@ -98,7 +98,7 @@ impl Scenario {
     }
 
     /// Whether the node may really lose changes that were not durable, or its locks. A node that
-    /// cannot save steps back, and the others take its locks and its service.
+    /// cannot save may step back, and the others then take its locks and its service.
     fn may_lose(self) -> bool {
         self.resource == Resource::Saves
             || matches!(self.event, Event::Restart | Event::Crash | Event::Stall)
