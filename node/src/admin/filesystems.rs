@@ -16,6 +16,21 @@ use std::sync::Arc;
 /// The pool rounds limits up to a multiple of this.
 const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64;
 
+/// Whether a later command has replaced a setting that moves copies, or has deleted the file system.
+fn is_undone(config: &Config, fs: FsId, command: &PoolCommand) -> bool {
+    let Some(info) = config.filesystems.get(&fs) else {
+        return true;
+    };
+    let choice = config.classes.choices.get(&fs).copied().unwrap_or_default();
+    match command {
+        PoolCommand::SetCopies(_, copies) => info.copies != *copies,
+        PoolCommand::SetSpread(_, key) => config.placement.spreads.get(&fs) != key.as_ref(),
+        PoolCommand::Classes(ClassCommand::SetData(_, class)) => choice.data != *class,
+        PoolCommand::Classes(ClassCommand::SetStructures(_, class)) => choice.structures != *class,
+        _ => false,
+    }
+}
+
 /// Describes each disk whose load differs between two configurations.
 fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
     let used = |config: &Config, disk: DiskId| -> u64 {
@@ -177,10 +192,14 @@ impl Node {
             dry_run,
             ..How::default()
         };
-        let Some(made) = self.change(Command::Pool(command), how, answers).await? else {
+        let change = Command::Pool(command.clone());
+        let Some(made) = self.change(change, how, answers).await? else {
             return Ok(false);
         };
         self.follow(&made, answers, |_| true).await;
+        if is_undone(&self.config(), fs, &command) {
+            bail!("another command has changed that setting meanwhile; see 'pulsar fs list'");
+        }
 
         let misplaced = self.config().misplaced_blocks();
         if misplaced.keys().any(|part| part.fs == fs) {

@@ -105,6 +105,9 @@ impl Commands {
         }
 
         self.node.follow(&made, answers, |_| true).await;
+        if !self.node.config().disks.contains_key(&id) {
+            bail!("another command has removed {id} meanwhile; see 'pulsar disk list'");
+        }
         Ok(format!(
             "{id} is now a disk of this node, with the data that the device holds"
         ))

@@ -4,6 +4,9 @@ use super::cluster_of;
 use super::command::{Command, Order, ReplicationChange, ScheduleChange, Scope};
 use super::draw::{Meeting, Round, Stop};
 use super::driver::Driver;
+use crate::common::{SOON, pulsar, refused};
+use harness::baddisk::BadDisk;
+use harness::cluster::sh;
 
 /// Lets two commands meet, each before its last step. The driver learns those steps from earlier
 /// rounds, so a test repeats its pair.
@@ -67,4 +70,30 @@ fn a_removal_fails_no_finished_creation() {
     for _ in 0..3 {
         meet(driver, Meeting::Within, create, Command::RemoveVolume("db"));
     }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_undone_setting_fails_its_command() {
+    let cluster = cluster_of(3);
+    sh(
+        &cluster.mount(1),
+        "head -c 64M /dev/urandom >file; sync file",
+    );
+    cluster.stop(&[3]);
+    let disk = BadDisk::below(&cluster, 3);
+    cluster.start(&[3]);
+    cluster.wait_healthy();
+
+    disk.order("slow 300");
+    std::thread::scope(|scope| {
+        let raise = ["fs", "set", "dev", "copies=3"];
+        let cluster = &cluster;
+        scope.spawn(move || refused(cluster, 1, &raise, "another command has changed"));
+        cluster.wait_status(2, "the copying has begun", SOON, |status| {
+            status["filesystems"][0]["copies"] == 3
+        });
+        pulsar(cluster, 2, &["fs", "set", "dev", "copies=2", "--yes"]);
+    });
+    drop(cluster);
 }
