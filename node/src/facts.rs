@@ -130,6 +130,10 @@ impl Node {
             .map(|why| (status::saves::STATE_DIRECTORY.to_owned(), why));
         let dead_mounts = self.dead_mounts.lock().values().cloned().collect();
         let own_notes = self.own_notes.lock().values().flatten().cloned().collect();
+        let disks_where = |is_meant: fn(&mirror::DiskStatus) -> bool| {
+            let found = status.disks.iter().filter(|disk| is_meant(disk));
+            found.map(|disk| disk.disk.0).collect()
+        };
         let level = self.host.level();
         let inventory = self.inventory.lock().told_by(self.cluster.local(), &config);
         let unrecorded = self.mirror.lost_news().findings();
@@ -154,18 +158,8 @@ impl Node {
                 .map(|d| (d.disk.0, self.disk_facts(d, &config)))
                 .collect(),
             disk_errors: self.disk_errors.lock().clone(),
-            silent: status
-                .disks
-                .iter()
-                .filter(|d| d.silent)
-                .map(|d| d.disk.0)
-                .collect(),
-            faulted: status
-                .disks
-                .iter()
-                .filter(|d| d.faulted)
-                .map(|d| d.disk.0)
-                .collect(),
+            silent: disks_where(|disk| disk.silent),
+            faulted: disks_where(|disk| disk.faulted),
             no_space: full_disks.chain(full_state).collect(),
             save_failure: self.save_failure(),
             dead_mounts,

@@ -125,10 +125,8 @@ impl Node {
         // This configuration may be old. The ids of this node's disks are certain only when it is a
         // member in its new incarnation.
         let config = cluster.view().borrow().config.clone();
-        let own = devices
-            .iter()
-            .map(|device| (device.uuid, disk_id(&config, cluster.local(), &device.uuid)))
-            .collect();
+        let id_of = |uuid| (uuid, disk_id(&config, cluster.local(), &uuid));
+        let own = devices.iter().map(|device| id_of(device.uuid)).collect();
         let paths = devices
             .iter()
             .map(|device| (device.uuid, device.name.clone()))

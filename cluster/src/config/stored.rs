@@ -34,8 +34,8 @@ const LOST_BLOCKS: u32 = 31;
 const STAND_INS: u32 = 32;
 const SCOPES: u32 = 33;
 const RESTORES: u32 = 40;
-const LIMIT_KINDS: u32 = 47;
 const LAPSES: u32 = 44;
+const LIMIT_KINDS: u32 = 47;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -206,77 +206,80 @@ impl Config {
             let (level, tagged): (Level, VecMap<u32, Vec<u8>>) = next(rest)?;
             self.level = level.max(Level::PLANNER);
             for (tag, section) in tagged {
-                match tag {
-                    LABELS => self.placement.labels = postcard::from_bytes(&section)?,
-                    SPREADS => self.placement.spreads = postcard::from_bytes(&section)?,
-                    MOVES => self.placement.moves = postcard::from_bytes(&section)?,
-                    REVISIONS => self.revisions = postcard::from_bytes(&section)?,
-                    RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
-                    SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
-                    ROLLBACKS => self.rollbacks = postcard::from_bytes(&section)?,
-                    REVERTS => self.reverts = postcard::from_bytes(&section)?,
-                    EVENTS => self.events = postcard::from_bytes(&section)?,
-                    UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(&section)?,
-                    OLDER_COPIES => self.older_copies = postcard::from_bytes(&section)?,
-                    LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(&section)?,
-                    STAND_INS => self.stand_ins = postcard::from_bytes(&section)?,
-                    BACKGROUND => self.background = postcard::from_bytes(&section)?,
-                    CLASSES => self.classes = postcard::from_bytes(&section)?,
-                    RETENTION => self.retention = postcard::from_bytes(&section)?,
-                    TIMINGS => self.timing_change = Some(postcard::from_bytes(&section)?),
-                    SITES => {
-                        for (fs, sites) in
-                            postcard::from_bytes::<Vec<(FsId, super::Sites)>>(&section)?
-                        {
-                            self.snapshots.entry(fs).or_default().sites = sites;
-                        }
-                    }
-                    TENANCIES => {
-                        for (fs, tenancies) in
-                            postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(&section)?
-                        {
-                            self.snapshots.entry(fs).or_default().tenancies = tenancies;
-                        }
-                    }
-                    LIMIT_KINDS => {
-                        for (fs, kinds) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
-                            self.snapshots.entry(fs).or_default().limit_kinds = kinds;
-                        }
-                    }
-                    LAPSES => {
-                        for (fs, lapses) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
-                            self.snapshots.entry(fs).or_default().lapses = lapses;
-                        }
-                    }
-                    TARGET_PLACES => {
-                        for (fs, places) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
-                            self.snapshots.entry(fs).or_default().target_places = places;
-                        }
-                    }
-                    SCOPES => {
-                        let all: Vec<(FsId, StoredScopes)> = postcard::from_bytes(&section)?;
-                        for (fs, scopes) in all {
-                            scopes.apply_to(self.snapshots.entry(fs).or_default());
-                        }
-                    }
-                    RESTORES => {
-                        let all: Vec<(FsId, Vec<RestoreRecord>)> = postcard::from_bytes(&section)?;
-                        for (fs, restores) in all {
-                            self.retention.entry(fs).or_default().restores = restores;
-                        }
-                    }
-                    REPLICAS => {
-                        let records: Vec<(FsId, ReplicaRecord)> = postcard::from_bytes(&section)?;
-                        for (fs, record) in records {
-                            self.snapshots.entry(fs).or_default().as_replica = record;
-                        }
-                    }
-                    _ => {}
-                }
+                self.read_tagged(tag, &section)?;
             }
         }
 
         Ok(*rest)
+    }
+
+    fn read_tagged(&mut self, tag: u32, section: &[u8]) -> postcard::Result<()> {
+        match tag {
+            LABELS => self.placement.labels = postcard::from_bytes(section)?,
+            SPREADS => self.placement.spreads = postcard::from_bytes(section)?,
+            MOVES => self.placement.moves = postcard::from_bytes(section)?,
+            REVISIONS => self.revisions = postcard::from_bytes(section)?,
+            RESERVES => self.pool.reserves = postcard::from_bytes(section)?,
+            SNAPSHOTS => self.snapshots = postcard::from_bytes(section)?,
+            ROLLBACKS => self.rollbacks = postcard::from_bytes(section)?,
+            REVERTS => self.reverts = postcard::from_bytes(section)?,
+            EVENTS => self.events = postcard::from_bytes(section)?,
+            UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(section)?,
+            OLDER_COPIES => self.older_copies = postcard::from_bytes(section)?,
+            LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(section)?,
+            STAND_INS => self.stand_ins = postcard::from_bytes(section)?,
+            BACKGROUND => self.background = postcard::from_bytes(section)?,
+            CLASSES => self.classes = postcard::from_bytes(section)?,
+            RETENTION => self.retention = postcard::from_bytes(section)?,
+            TIMINGS => self.timing_change = Some(postcard::from_bytes(section)?),
+            SITES => {
+                for (fs, sites) in postcard::from_bytes::<Vec<(FsId, super::Sites)>>(section)? {
+                    self.snapshots.entry(fs).or_default().sites = sites;
+                }
+            }
+            TENANCIES => {
+                for (fs, tenancies) in
+                    postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(section)?
+                {
+                    self.snapshots.entry(fs).or_default().tenancies = tenancies;
+                }
+            }
+            LIMIT_KINDS => {
+                for (fs, kinds) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
+                    self.snapshots.entry(fs).or_default().limit_kinds = kinds;
+                }
+            }
+            LAPSES => {
+                for (fs, lapses) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
+                    self.snapshots.entry(fs).or_default().lapses = lapses;
+                }
+            }
+            TARGET_PLACES => {
+                for (fs, places) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
+                    self.snapshots.entry(fs).or_default().target_places = places;
+                }
+            }
+            SCOPES => {
+                let all: Vec<(FsId, StoredScopes)> = postcard::from_bytes(section)?;
+                for (fs, scopes) in all {
+                    scopes.apply_to(self.snapshots.entry(fs).or_default());
+                }
+            }
+            RESTORES => {
+                let all: Vec<(FsId, Vec<RestoreRecord>)> = postcard::from_bytes(section)?;
+                for (fs, restores) in all {
+                    self.retention.entry(fs).or_default().restores = restores;
+                }
+            }
+            REPLICAS => {
+                let records: Vec<(FsId, ReplicaRecord)> = postcard::from_bytes(section)?;
+                for (fs, record) in records {
+                    self.snapshots.entry(fs).or_default().as_replica = record;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 }
 

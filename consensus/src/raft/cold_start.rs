@@ -1,9 +1,9 @@
 //! Keeps a *cold start*, an election among nodes that were off, from serving the past.
 //!
 //! A node that was restored from an image has forgotten its votes. Together with a node that has
-//! long been away, it would be a majority that lacks the last writes. So a new process neither votes
-//! nor stands for election until it has caught up with a leader, or has a proof that the nodes which
-//! answer know the present. They exchange a [`Testimony`] for that.
+//! long been away, it would be a majority that lacks the last writes. So a new process neither
+//! votes nor stands for election until it has caught up with a leader, or has a proof that the
+//! nodes which answer know the present. They exchange a [`Testimony`] for that.
 //!
 //! Invariants:
 //! - Without a restore, two members of the last epoch and a majority never need a command.
@@ -113,8 +113,8 @@ pub(super) struct Age {
     pub(super) counter: Counter,
     continuity: Continuity,
     has_caught_up: bool,
-    /// The rank of the configuration that the disks had at the start, until this process has applied
-    /// it. Its predecessor may have followed in memory.
+    /// The rank of the configuration that the disks had at the start, until this process has
+    /// applied it. Its predecessor may have followed in memory.
     disks_rank: Option<Rank>,
     answers: VecMap<NodeId, Answer>,
     consent: Option<Consent>,
@@ -260,8 +260,8 @@ impl RaftCore {
         testimonies.any(|(_, testimony)| testimony.proven_at >= newest)
     }
 
-    /// The members of each epoch that may be the last one. A power failure can take the knowledge of
-    /// a commit with it, so each later epoch in the log counts beside the newest applied one.
+    /// The members of each epoch that may be the last one. A power failure can take the knowledge
+    /// of a commit with it, so each later epoch in the log counts beside the newest applied one.
     fn last_epochs(&self) -> Vec<VecSet<NodeId>> {
         let committed = self.newest_applied();
         let mut epochs = vec![members_of(&self.newest_machine().config)];
@@ -277,7 +277,8 @@ impl RaftCore {
         epochs
     }
 
-    /// Shows the index of each entry that this node has not applied, with the configuration after it.
+    /// Shows the index of each entry that this node has not applied, with the configuration after
+    /// it.
     fn replay_unapplied(&self, mut visit: impl FnMut(u64, &Config)) {
         let last = self.raw.raft.raft_log.last_index();
         let Some(entries) = self.entries(self.newest_index(), last) else {
@@ -643,12 +644,14 @@ impl RaftCore {
         }
     }
 
-    /// The count for the note to the next process. `None` while that process would have to wait too.
+    /// The count for the note to the next process. `None` while that process would have to wait
+    /// too.
     pub(crate) fn count_to_note(&self) -> Option<SaveCount> {
         self.age.has_caught_up.then(|| self.age.counter.durable())
     }
 
-    /// The position that the disks note, so that the next process can tell this store from an old one.
+    /// The position that the disks note, so that the next process can tell this store from an old
+    /// one.
     pub(crate) fn store_position(&self) -> Option<StorePosition> {
         let has_counts = self.machine.config.level >= Level::GUARDS;
         let memory = super::voters::memory(self.raw.raft.id);

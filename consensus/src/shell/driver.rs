@@ -38,7 +38,7 @@ use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
 use cluster::{BoxFuture, Timing, VecMap, VecSet, watch};
-use cold_start::NoteKeeper;
+use cold_start::OwnNote;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -123,7 +123,7 @@ struct Shared {
     applied: Mutex<Option<(u64, Arc<Config>)>>,
     lost_state: Mutex<Option<LostState>>,
     cold_start: Mutex<Option<ColdStart>>,
-    note: NoteKeeper,
+    note: OwnNote,
     store_position: Mutex<Option<StorePosition>>,
     /// Another leader, with the first and the last time at which this node has heard it.
     rival: Mutex<Option<(NodeId, Instant, Instant)>>,
@@ -185,17 +185,8 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
 
     let saved = store.load()?;
     let life = past::first_incarnation(&saved, seed ^ clock.now().0);
-    let raft_timing = RaftTiming {
-        election_ticks: timing.election_ticks,
-        heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1),
-    };
-    let mut core = RaftCore::new(me, &saved, raft_timing, seed)?;
-    if let Some(config) = &disks.config {
-        core.note_rank_of_disks(config.rank());
-    }
-    if let Some(note) = &run_note {
-        core.resume(note.compare(&saved, &disks.positions));
-    }
+    let mut core = RaftCore::new(me, &saved, raft_timing(timing), seed)?;
+    cold_start::brief(&mut core, &saved, &disks, run_note.as_ref());
 
     let config = Arc::new(core.machine().config.clone());
     let membership = Membership::new(me, life, addr, Arc::clone(&config), timing);
@@ -220,7 +211,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         applied: Mutex::new(None),
         lost_state: Mutex::new(None),
         cold_start: Mutex::new(None),
-        note: NoteKeeper::new(run_note, saved.memory, disks.positions.clone()),
+        note: OwnNote::new(run_note, saved.memory, disks.positions.clone()),
         store_position: Mutex::new(None),
         rival: Mutex::new(None),
         split: Mutex::default(),
@@ -260,6 +251,13 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         shared,
         task: Mutex::new(Some(tokio::spawn(task.run(life)))),
     }))
+}
+
+fn raft_timing(timing: Timing) -> RaftTiming {
+    RaftTiming {
+        election_ticks: timing.election_ticks,
+        heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1),
+    }
 }
 
 /// Lets the transport deliver the messages of Raft and of the membership to a node.

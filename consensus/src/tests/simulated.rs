@@ -12,7 +12,7 @@ use crate::shell::driver::{ClusterNode, Options, start};
 use crate::store::{Batch, MemoryStore, Store};
 use bytes::Bytes;
 use cluster::Timing;
-use cluster::config::{Applied, Command};
+use cluster::config::{Applied, Command, Level};
 use cluster::node::{Cluster, Layer, Obstacle, ProposeError, View};
 use cluster::testing::{Rng, SimClock, SimNet};
 use cluster::{
@@ -90,7 +90,7 @@ struct World {
 }
 
 impl World {
-    async fn new(seed: u64) -> World {
+    async fn new(seed: u64, level: Level) -> World {
         let mut config = Config::default();
         config.apply(&Command::Init {
             cluster: [3; 16],
@@ -104,7 +104,7 @@ impl World {
             node: NodeId(1),
             voter: true,
         });
-        cluster::testing::raise_to(&mut config, cluster::config::Level::OWN);
+        cluster::testing::raise_to(&mut config, level);
 
         let store = Arc::new(MemoryStore::new());
         store.save(bootstrap(config, NodeId(1))).await.unwrap();
@@ -130,7 +130,11 @@ impl World {
 
     /// Creates a cluster of `n` nodes, all up and recovered.
     async fn of(seed: u64, n: u32) -> World {
-        let mut world = World::new(seed).await;
+        World::at(Level::OWN, seed, n).await
+    }
+
+    async fn at(level: Level, seed: u64, n: u32) -> World {
+        let mut world = World::new(seed, level).await;
         for id in 2..=n {
             let join = Command::NodeJoin {
                 name: format!("n{id}"),
@@ -607,39 +611,37 @@ async fn a_silent_leader_is_replaced() {
     assert!(took < Duration::from_millis(6000), "{took:?}");
 }
 
-/// One node's disk is full while another node restarts. Those two must continue, and the full one
-/// returns when it has space.
+/// One node's disk is full while another node restarts. All three must continue.
 async fn one_is_full(seed: u64, leader_is_full: bool) {
     let mut world = World::of(seed, 3).await;
     let leader = world.leader().unwrap();
     let other = (1..=3).find(|n| *n != leader).unwrap();
     let full = if leader_is_full { leader } else { other };
     let third = (1..=3).find(|n| *n != leader && *n != other).unwrap();
+    let epoch = world.view(leader).unwrap().epoch();
     world.full[&full].send_replace(true);
     world.kill(third, true);
     world.start(third);
 
     let serve = |w: &World, id: u32| {
         w.view(id)
-            .is_some_and(|v| v.member && v.recovered == Layer::Fs && v.config.up().len() == 2)
+            .is_some_and(|v| v.member && v.recovered == Layer::Fs && v.epoch() > epoch)
     };
     let took = world
-        .until("the others serve", |w| {
-            (1..=3).filter(|n| *n != full).all(|n| serve(w, n))
-        })
+        .until("all serve", |w| (1..=3).all(|n| serve(w, n)))
         .await;
-    assert!(took < Duration::from_secs(25), "{took:?}");
+    assert!(took < Duration::from_secs(5), "{took:?}");
     world.full[&full].send_replace(false);
     world.settled(3).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn others_continue_without_a_full_node() {
+async fn all_continue_beside_a_full_node() {
     one_is_full(18, false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn others_continue_without_a_full_leader() {
+async fn all_continue_beside_a_full_leader() {
     one_is_full(19, true).await;
 }
 
@@ -827,7 +829,7 @@ async fn digests_reveal_a_changed_configuration() {
 
 #[tokio::test(start_paused = true)]
 async fn the_barrier_awaits_all_nodes_and_layers() {
-    let mut world = World::new(13).await;
+    let mut world = World::new(13, Level::OWN).await;
     world.layers = false;
     let node = Arc::clone(&world.nodes[&1]);
     node.propose(Command::NodeJoin {

@@ -62,6 +62,16 @@ struct Left {
     had_resource_groups: bool,
 }
 
+impl Left {
+    /// The files that programs keep open through these mounts.
+    fn open_files(&self) -> Vec<ObjectId> {
+        let opens = self.opens.values().flat_map(Opens::objects);
+        let handed = self.handed.iter().flat_map(Handed::kept_files);
+        let held = self.held.iter().flat_map(Held::open_files);
+        opens.chain(handed).chain(held).collect()
+    }
+}
+
 /// Returns `None` if a signal has ended the wait for the address or the disks.
 pub(super) async fn start(
     config: &Path,
@@ -100,12 +110,6 @@ pub(super) async fn start(
         found = found => found?,
     };
 
-    let open_files = opens
-        .values()
-        .flat_map(Opens::objects)
-        .chain(handed.iter().flat_map(Handed::kept_files))
-        .chain(held.iter().flat_map(Held::open_files))
-        .collect();
     let left = Left {
         handed,
         held,
@@ -124,7 +128,7 @@ pub(super) async fn start(
         commit,
         &running,
         opened,
-        (locks, open_files),
+        (locks, left.open_files()),
         &left,
     )
     .await?;

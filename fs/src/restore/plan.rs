@@ -688,7 +688,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Adds the cost of the new change times, or gives them up if the file system has no room.
+    /// Adds the cost of the new change times, or gives them up if the file system has no space.
     async fn choose_change_time(&mut self) -> Result<()> {
         let blocks = self.plan.counts.blocks + self.blocks_for_times;
         if self.blocks_for_times == 0 || self.live.disk().has_space(blocks).await? {

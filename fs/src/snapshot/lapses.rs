@@ -43,7 +43,10 @@ impl AsOf {
 
         let mut last_changes = BTreeMap::new();
         for (&(object, block), result) in blocks.iter().zip(results) {
-            let (ObjectId::Inode(ino), Some(whole)) = (object, last_whole_in(block)) else {
+            let ObjectId::Inode(ino) = object else {
+                continue;
+            };
+            let Some(whole) = last_whole_in(block) else {
                 continue;
             };
             // The superblock never changes.

@@ -32,7 +32,8 @@ pub struct ReliantProgram {
     pub pid: Option<u32>,
 }
 
-/// The file and the use of a line of `/proc/PID/maps`, unless it only reads or is of another device.
+/// The file and the use of a line of `/proc/PID/maps`, unless it only reads or is of another
+/// device.
 fn parse_mapping(line: &[u8], device: Device) -> Option<(Ino, Reliance)> {
     let mut fields = procfs::words(line).skip(1);
     let rights = fields.next()?;

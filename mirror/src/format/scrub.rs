@@ -134,8 +134,8 @@ impl ScrubRecord {
         self.worn = self.worn.max(count);
     }
 
-    /// The number of blocks that the disk could not read even after their repair. Only a whole scrub
-    /// lowers it.
+    /// The number of blocks that the disk could not read even after their repair. Only a whole
+    /// scrub lowers it.
     pub fn worn_blocks(&self) -> u64 {
         self.worn.max(self.worn_before)
     }

@@ -358,6 +358,7 @@ async fn the_other_copy_repairs_a_flipped_bit() {
         .unwrap();
     assert!(all.iter().zip(1..).all(|(b, v)| value(&b.data) == v));
 
+    world.nodes[&1].1.until_repairs_are_read_back().await;
     let repaired: Vec<_> = drain(&mut events)
         .into_iter()
         .map(|e| match e {
@@ -448,6 +449,7 @@ async fn lost_and_misdirected_writes_are_repaired() {
         .await
         .unwrap();
     assert!(all.iter().zip(1..).all(|(b, v)| value(&b.data) == v));
+    world.nodes[&1].1.until_repairs_are_read_back().await;
     assert_eq!(world.nodes[&1].1.status().repaired, 65);
     world.copies_agree().await;
 }

@@ -16,7 +16,8 @@ use std::sync::Arc;
 /// The pool rounds limits up to a multiple of this.
 const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64;
 
-/// Whether a later command has replaced a setting that moves copies, or has deleted the file system.
+/// Whether a later command has replaced a setting that moves copies, or has deleted the file
+/// system.
 fn is_undone(config: &Config, fs: FsId, command: &PoolCommand) -> bool {
     let Some(info) = config.filesystems.get(&fs) else {
         return true;

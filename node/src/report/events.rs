@@ -579,6 +579,7 @@ mod tests {
             [
                 "node n2 is down",
                 "copy of mirror m1 on disk d2 (n2) has been out of date since epoch 7",
+                "the healing of d2 is due after an absence of 60 min",
                 "epoch 8: up: n1, n3; down: n2"
             ]
         );

@@ -50,7 +50,7 @@ enum Entry {
     Recorded,
     Tagged(Tagged),
     /// This sentence says which restore keeps it out.
-    Barred(String),
+    Blocked(String),
 }
 
 impl RestoreGuard {
@@ -151,7 +151,7 @@ impl Node {
             let rival = match self.enter_restore(fs, &record).await? {
                 Entry::Recorded => break None,
                 Entry::Tagged(tagged) => break Some(tagged),
-                Entry::Barred(rival) => rival,
+                Entry::Blocked(rival) => rival,
             };
             if began.elapsed() > RIVAL_TIME_MAX {
                 bail!("{rival}; nothing was changed. Try again when that has ended");
@@ -174,7 +174,7 @@ impl Node {
     async fn enter_restore(&self, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
         let config = self.config();
         if let Some(rival) = config.rival_of(fs, record) {
-            return Ok(Entry::Barred(rival));
+            return Ok(Entry::Blocked(rival));
         }
         if config.level < Level::GUARDS {
             return tagged::enter(self, fs, record).await;
@@ -184,7 +184,7 @@ impl Node {
         match self.change_restores(fs, command).await {
             Ok(()) => Ok(Entry::Recorded),
             Err(why) => match self.config().rival_of(fs, record) {
-                Some(rival) => Ok(Entry::Barred(rival)),
+                Some(rival) => Ok(Entry::Blocked(rival)),
                 None => Err(why),
             },
         }

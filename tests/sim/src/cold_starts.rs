@@ -309,7 +309,8 @@ impl Run<'_> {
         has_proof && sound.len() >= self.story.layout.majority()
     }
 
-    /// Checks that a majority serves, or says why it waits. The administrator may then end the wait.
+    /// Checks that a majority serves, or says why it waits. The administrator may then end the
+    /// wait.
     async fn judge_wait(&mut self) -> Result<(), String> {
         let present = self.present();
         if self.must_serve() {

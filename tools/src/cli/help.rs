@@ -79,7 +79,7 @@ const DAILY: [(&str, &str); 15] = [
     ("ha", "Run services with failover to another node"),
 ];
 /// A user of a file system never needs these.
-const FURTHER_TOOLS: [&str; 3] = ["kv", "troupe", "debug"];
+const FURTHER_TOOLS: [&str; 4] = ["apply", "kv", "troupe", "debug"];
 const MORE_HELP: &str =
     "'pulsar COMMAND --help' has examples. 'pulsar --help | less' describes all.";
 
@@ -400,7 +400,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "print commands that restore it through 'redis-cli --pipe'",
     ),
     (
-        "troupe add sum --listen 7000 --password-file secret -- python3 /mnt/app/sum.py",
+        "troupe add sum --listen 7000 --password-file pw -- /mnt/app/sum.py",
         "three members, and calls over HTTP",
     ),
     (
@@ -416,6 +416,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("gc start data --dry-run", "count the leaked blocks"),
     ("doctor -o report.txt", "write the report to this file"),
+    ("proceed", "end the wait of a cold start"),
     (
         "recover",
         "show what this node would lose alone, and change nothing",

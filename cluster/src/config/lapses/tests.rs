@@ -178,6 +178,7 @@ fn images_of_resyncs_lack_the_absence() {
         epoch: image,
         copies: vec![(M, FIRST)],
     });
+    next_epoch(&mut config);
     stop(&mut config, 2);
 
     let serving = config.epoch;

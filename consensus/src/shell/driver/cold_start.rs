@@ -1,18 +1,31 @@
-//! Connects the rule of the cold start to the node: the note for the next process, the writes of the
-//! disks, and the administrator's command.
+//! Connects the rule of the cold start to the node: the note for the next process, the writes of
+//! the disks, and the administrator's command.
 //!
 //! Excludes: the rule (`raft::cold_start`), and the file that holds the note (the daemon).
 
 use super::{ClusterNode, RaftTask, ToRaft};
 use crate::counts::{DiskPositions, RunNote, SaveCount};
 use crate::membership::Input;
+use crate::raft::RaftCore;
 use crate::raft::cold_start::{AgeNews, ProceedError};
+use crate::raft::lost::OnDisks;
+use crate::store::Saved;
 use cluster::config::Position;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+/// Tells a new core what the disks and the previous process know beyond its store.
+pub(super) fn brief(core: &mut RaftCore, saved: &Saved, disks: &OnDisks, note: Option<&RunNote>) {
+    if let Some(config) = &disks.config {
+        core.note_rank_of_disks(config.rank());
+    }
+    if let Some(note) = note {
+        core.resume(note.compare(saved, &disks.positions));
+    }
+}
+
 /// Keeps the note of this process up to date.
-pub(super) struct NoteKeeper {
+pub(super) struct OwnNote {
     /// A process that waits passes this one on, so that a restart does not end the wait.
     inherited: Option<RunNote>,
     memory: u32,
@@ -29,18 +42,18 @@ struct Progress {
     has_written: bool,
 }
 
-impl NoteKeeper {
+impl OwnNote {
     pub(super) fn new(
         inherited: Option<RunNote>,
         memory: u32,
         positions: DiskPositions,
-    ) -> NoteKeeper {
+    ) -> OwnNote {
         let progress = Progress {
             count: None,
             positions,
             has_written: false,
         };
-        NoteKeeper {
+        OwnNote {
             inherited,
             memory,
             progress: Mutex::new(progress),
@@ -68,13 +81,13 @@ impl NoteKeeper {
 impl ClusterNode {
     /// The note that the next process needs to tell a restart of the daemon from a restore.
     pub fn run_note(&self) -> Option<RunNote> {
-        let keeper = &self.shared.note;
-        let progress = keeper.progress.lock();
+        let own = &self.shared.note;
+        let progress = own.progress.lock();
         let Some(count) = progress.count else {
-            return keeper.inherited.clone();
+            return own.inherited.clone();
         };
         Some(RunNote {
-            memory: keeper.memory,
+            memory: own.memory,
             count,
             positions: progress.positions.clone(),
         })

@@ -32,7 +32,7 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn a_sick_node_follows_in_memory() {
     for is_leader in [false, true] {
-        let world = past::upgrade(World::of(30, 3).await).await;
+        let world = World::of(30, 3).await;
         let followers = world.followers();
         let healthy = followers[0];
         let full = if is_leader {
@@ -55,7 +55,7 @@ async fn a_sick_node_follows_in_memory() {
 /// A cluster without a history cannot check a preview.
 #[tokio::test(start_paused = true)]
 async fn a_node_without_previews_steps_back() {
-    let mut world = World::of(30, 5).await;
+    let mut world = World::at(Level::HOLDS, 30, 5).await;
     let [healthy, full, dead, ..] = world.followers()[..] else {
         unreachable!("four nodes follow");
     };

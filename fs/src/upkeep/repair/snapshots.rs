@@ -353,7 +353,7 @@ impl<'a> Mender<'a> {
         known: &mut [Option<OldContents>],
     ) -> Result<bool> {
         let is_returned = |place: &Option<_>| matches!(place, Some(OldContents::Returned(_)));
-        let (Some(&start), Some(last)) = (blocks.first(), blocks.last()) else {
+        let Some((&start, last)) = blocks.first().zip(blocks.last()) else {
             return Ok(false);
         };
         if !known.iter().any(is_returned) {

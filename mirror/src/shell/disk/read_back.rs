@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - Only this step reports a block as repaired, whoever has written it.
-//! - A block that fails it stays *worn* until a later scrub can read it. Other repairs of that block
-//!   cause no further read, because each can stall the drive for minutes.
+//! - A block that fails it stays *worn* until a later scrub can read it. Other repairs of that
+//!   block cause no further read, because each can stall the drive for minutes.
 //! - The scrub's record counts the worn blocks, so a restart does not hide them.
 //!
 //! Excludes: the choice of the blocks to repair (`repairs`), and the writes of a resync.

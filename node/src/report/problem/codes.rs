@@ -604,8 +604,8 @@ problem_codes! {
         topic: ProblemTopic::Space,
         severity: Severity::Ok,
         without_quorum: WithoutQuorum::Local,
-        meaning: "A node's system disk has taken more than a second for each of its last trial \
-            writes. The node [follows the others in \
+        meaning: "A note that a node's system disk has taken more than a second for each of its \
+            last trial writes. The node [follows the others in \
             memory](../operate/troubleshooting.md#a-full-or-failing-system-disk), so programs wait \
             for it only while the cluster needs its vote.",
         remedy: "Check the load and the health of that disk with `iostat -x` and `dmesg`.",

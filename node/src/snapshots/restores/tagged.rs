@@ -2,7 +2,7 @@
 //!
 //! The hold of the running work keeps other restores of this version out of the whole file system.
 //! Tags keep the snapshots, because each version obeys them, and they outlast a crash. A tag has no
-//! room for a path, so it has a digest, and only a restore of the same path ends it.
+//! space for a path, so it has a digest, and only a restore of the same path ends it.
 
 // For rc.4: all of this file.
 
@@ -35,9 +35,9 @@ fn tag_of(path: &str) -> String {
 }
 
 pub(super) async fn enter(node: &Node, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
-    let barred = || Entry::Barred("another restore of this file system is running".into());
+    let blocked = || Entry::Blocked("another restore of this file system is running".into());
     let Some(hold) = node.hold_snapshot_alone(fs, record.source, Work::Restore) else {
-        return Ok(barred());
+        return Ok(blocked());
     };
 
     // The log orders the holds of two rivals, so at least one of them sees the other.
@@ -45,7 +45,7 @@ pub(super) async fn enter(node: &Node, fs: FsId, record: &RestoreRecord) -> Outc
     let config = node.config();
     let unrecorded = config.unrecorded_restores(fs);
     if config.level >= Level::GUARDS || unrecorded.iter().any(|(life, _)| *life != record.life) {
-        return Ok(barred());
+        return Ok(blocked());
     }
 
     let tag = tag_of(&record.path);

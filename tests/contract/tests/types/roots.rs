@@ -39,7 +39,8 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::config::stored::Config2",
     // The note that a daemon leaves to its successor.
     "daemon::cold_start::OwnedNote",
-    // The sections that follow the configuration.
+    // The sections that follow the configuration, and the end of its copy on a disk.
+    "cluster::node::StorePosition",
     "cluster::Config.background",
     "cluster::Config.classes",
     "cluster::Config.drains",

@@ -1,6 +1,7 @@
 //! The files of the mode `cold-starts`, and the programs that keep reading them.
 //!
-//! Each version overwrites the last one in place. So a file stays readable whichever mirrors revert.
+//! Each version overwrites the last one in place. So a file stays readable whichever mirrors
+//! revert.
 
 use crate::jobs::Shell;
 use crate::snapshots::within;

@@ -61,7 +61,7 @@ const NODE_SETUP_ARGUMENTS: &str =
 /// Those of the commands that create a file system.
 const MKFS_ARGUMENTS: &str = "NAME spread=KEY --class --copies --size --spread --structures";
 /// Those of the commands that mount one.
-const MOUNT_ARGUMENTS: &str = "NAME DIR -o";
+const MOUNT_ARGUMENTS: &str = "NAME DIR -N -o -t";
 /// The arguments whose values are no secret, by the first word of the command. A positional
 /// argument has the name that the help shows.
 const OPEN_VALUES: &[(&str, &str)] = &[
@@ -79,6 +79,11 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ("fsck.pulsarfs", "DISKS --fs"),
     ("gc", "FS"),
     ("ha", "NAME NODE --dir --ip --on --unit --user"),
+    (
+        "ha",
+        "--after --apart --keep --start-time --stop-time --with",
+    ),
+    ("ha", "--check-every --check-misses --check-timeout"),
     ("heal", "--after"),
     ("init", NODE_SETUP_ARGUMENTS),
     ("init", "--cluster --timings"),
@@ -91,7 +96,7 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ("node", "NODE KEY=VALUE"),
     ("priority", "SIDE"),
     ("quota", "FS|DIR --files --group --size --user"),
-    ("receive", "DIR"),
+    ("receive", "DIR --every-s --since"),
     ("replicate", "FS TARGET --at --dir --every --exclude --rate"),
     (
         "snapshot",
@@ -100,6 +105,10 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ("timings", "TIMINGS"),
     ("token", "--uses --valid"),
     ("troupe", "NAME --listen --on --replicas --user"),
+    (
+        "troupe",
+        "--dir --max-log --replace-after --spread --timeout",
+    ),
     (
         "volume",
         "NAME OPTION=VALUE SIZE SNAPSHOT SOURCE TIME VOLUME --as --from --size",
@@ -353,7 +362,19 @@ mod tests {
     }
 
     /// The arguments whose values the history hides on purpose, as in `OPEN_VALUES`.
-    const SECRET_VALUES: &[(&str, &str)] = &[];
+    const SECRET_VALUES: &[(&str, &str)] = &[
+        ("alert", "ADDRESS ID"),
+        (
+            "ha",
+            "KEY=VALUE --before-start --check --env --reload --stop",
+        ),
+        ("join", "TOKEN --token-file"),
+        ("kubernetes", "--kubectl"),
+        ("kv", "--password-file"),
+        ("replicate", "--remote-program --ssh"),
+        ("token", "TOKEN"),
+        ("troupe", "--env --password-file"),
+    ];
 
     /// Collects the arguments of recorded commands that neither table lists.
     fn find_undecided(command: &Command, words: &[&str], undecided: &mut Vec<String>) {

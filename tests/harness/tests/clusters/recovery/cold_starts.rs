@@ -34,7 +34,8 @@ fn cause_of_wait(cluster: &RealCluster, node: usize) -> String {
     wait.unwrap_or_else(|| panic!("n{node} serves: {status}"))["what"].to_string()
 }
 
-/// Starts nodes as an administrator does who wrongly believes that no absent one has anything newer.
+/// Starts nodes as an administrator does who wrongly believes that no absent one has anything
+/// newer.
 pub(crate) fn start_in_the_past(cluster: &RealCluster, nodes: &[usize]) {
     boot(cluster, nodes);
     pulsar(cluster, nodes[0], &["proceed"]);
