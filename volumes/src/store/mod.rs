@@ -517,7 +517,8 @@ impl Volumes {
         if !grant.in_the_way.is_empty() {
             let error = in_use(handle, &grant.in_the_way);
             let is_exclusive = opened.spec.as_ref().is_some_and(|spec| spec.is_exclusive);
-            if is_exclusive && access == Access::Exclusive {
+            let is_elsewhere = grant.in_the_way.iter().any(|tenant| !tenant.is_here);
+            if is_exclusive && is_elsewhere && access == Access::Exclusive {
                 let advice = format!(
                     "It is exclusive to one node. If its programs can share their files, stop \
                      them, and run 'pulsar volume set {handle} exclusive=false'"

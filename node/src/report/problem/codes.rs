@@ -399,8 +399,8 @@ problem_codes! {
         severity: Severity::Warning,
         meaning: "A disk has [bad sectors that no write cures](../operate/disks.md#worn-disks). \
             Their blocks have one copy less than you have asked for.",
-        remedy: "Replace the disk, or remove it with `pulsar disk remove`. If you have mended \
-            another cause, such as a cable, a whole scrub ends the problem.",
+        remedy: "Add a new disk, and then remove the worn one with `pulsar disk remove`. If you \
+            have mended another cause, such as a cable, a whole scrub ends the problem.",
     }
     ScrubOverdue = "scrub_overdue" {
         topic: ProblemTopic::Disks,

@@ -103,8 +103,8 @@ fn waiting_for_worn_disks(drops: &[PendingDrop]) -> Option<Problem> {
     );
     let way_to_replace = |disk: DiskId| {
         format!(
-            "replace the worn disk with 'pulsar disk replace {disk} PATH' on its node, or remove \
-             it with 'pulsar disk remove {disk}'"
+            "remove the worn disk with 'pulsar disk remove {disk}'; if the other disks lack room, \
+             first run 'pulsar disk add PATH' on its node"
         )
     };
     let mut problem = Problem::new(ProblemCode::MoveWaits, what, way_to_replace(first));

@@ -16,8 +16,8 @@ fn describe_worn_disks(status: &mut Status) {
             disk.facts.worn_blocks
         );
         let action = format!(
-            "run 'pulsar disk replace {id} PATH' on {node}, or 'pulsar disk remove {id}' if other \
-             disks have room; 'pulsar scrub start' checks the blocks again"
+            "run 'pulsar disk add PATH' on {node} unless other disks have room, and then 'pulsar \
+             disk remove {id}'; 'pulsar scrub start' checks the blocks again"
         );
         let problem = Problem::new(ProblemCode::DiskWorn, what, action);
         let mut problem = problem.of_node(node).naming_disks([id]);

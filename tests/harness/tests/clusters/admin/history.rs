@@ -89,7 +89,7 @@ await() { python3 await.py "$(on 1 status | sed -n 's/^status page: //p')" "$@";
 
 has_load='any(s["written_bytes_s"] and s["fsync_p99_us"] for line in data["hour"] for _, s in line)'
 await "$has_load" n2/file; await 'data["space"]'
-fetch 1 page.json | grep -o '"node":"n2","fs":"dev","dir":"[^"]*/n2"'
+fetch 1 page.json | grep -o '"dir":"[^"]*/n2","fs":"dev"[^}]*"node":"n2"'
 
 dev stop 1; rm state/n1/control.spare/charts.json; dev start 1
 charts 1 "$has_load"

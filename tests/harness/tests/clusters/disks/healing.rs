@@ -226,8 +226,8 @@ fn the_advice_replaces_a_worn_disk() {
     });
 
     let new = cluster.dir().join("new.img");
-    let advice = format!("disk replace d{worn} {}:1G", new.display());
-    on(&cluster, worn, &advice);
+    on(&cluster, worn, &format!("disk add {}:1G", new.display()));
+    on(&cluster, worn, &format!("disk remove d{worn}"));
     cluster.wait_healthy();
     assert_eq!(unreadable(&cluster.mount(worn)), BTreeSet::new());
     drop(cluster);

@@ -177,13 +177,11 @@ fn a_lone_voter_waits_only_after_boots() {
     let cause = cause_of_wait(&cluster, 1);
     assert!(cause.contains("waits for n2"), "{cause}");
     pulsar(&cluster, 1, &["proceed"]);
-    soon("the mount is back", || {
-        cluster.mount(1).join("file").exists()
-    });
-    assert_eq!(sh(&cluster.mount(1), "cat file"), "monday");
+    let has_file = || std::fs::read(cluster.mount(1).join("file")).is_ok_and(|it| it == b"monday");
+    soon("the mount is back", has_file);
 
     // A partner that was down has nothing newer.
     cut_power(&cluster, &[1]);
     cluster.start(&[1]);
-    assert_eq!(sh(&cluster.mount(1), "cat file"), "monday");
+    soon("the mount is back again", has_file);
 }

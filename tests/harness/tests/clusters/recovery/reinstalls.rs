@@ -131,7 +131,9 @@ fn a_join_erases_a_rebuilt_disk() {
     cluster.kill(&[3]);
     wait_down(&cluster, 3);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
-    cluster.wait_in_sync();
+    cluster.wait_status(1, "the copies are rebuilt", SOON, |status| {
+        status["data_safe"]["level"] == "ok"
+    });
 
     let (_new, output) = join(&cluster, &free_address(), &["--overwrite", "--name=n3"]);
     assert!(output.text.contains("prepared"), "{}", output.errors);

@@ -127,7 +127,7 @@ fn the_only_good_copies_survive_a_resync() {
     cluster.start(&[1]);
 
     let in_snapshot = || sh(&cluster.mount(2), "cd .snapshots/later; cksum d?/*");
-    assert_ne!(in_snapshot(), written);
+    sh(&cluster.mount(2), "! ls .snapshots/later/d?");
     load.add(&cluster.mount(1), 1);
 
     let resolve = ["fs", "resolve", "dev", "--keep", "n1", "--yes"];
