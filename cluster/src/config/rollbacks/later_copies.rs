@@ -30,7 +30,7 @@ impl Config {
             let rollback = found.get(&best);
             rollback.is_some_and(|rollback| rollback.witnesses.contains(rival))
         };
-        let age = |rival: &DiskId| self.age_of(mirror, *rival).unwrap_or_default();
+        let age = |rival: &DiskId| self.last_whole_epoch(mirror, *rival);
         let mut later = rivals.to_vec();
         later.retain(|rival| *rival != best && !found.contains_key(rival));
         later.retain(|rival| age(rival) >= first_lacking || is_witness(rival));
@@ -56,6 +56,16 @@ impl Config {
         self.promote(mirror, latest);
         self.rollbacks.reverted.insert(mirror);
         true
+    }
+
+    /// The last epoch of which a stale copy may have all writes. An image lacks the end of its
+    /// epoch, and the comparison has already shown whether it knows of later writes than another.
+    fn last_whole_epoch(&self, mirror: MirrorId, disk: DiskId) -> Epoch {
+        let age = self.age_of(mirror, disk).unwrap_or_default();
+        let gaps = self.rollbacks.gaps.get(&disk).into_iter().flatten();
+        let open_gaps = gaps.filter(|gap| gap.until > age && self.serves(disk));
+        let before_gaps = open_gaps.map(|gap| Epoch(gap.after.epoch.0.saturating_sub(1)));
+        before_gaps.fold(age, Epoch::min)
     }
 
     /// The first epoch of which a copy may lack writes.
