@@ -64,6 +64,7 @@ impl Disk {
                     self.device
                         .write(start + u64::from(block), vec![tags])
                         .await?;
+                    self.read_tags_back(block);
                 }
             }
             self.device.flush().await

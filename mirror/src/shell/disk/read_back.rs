@@ -11,7 +11,7 @@
 
 use super::{Disk, Done, Faulted, News, Outcome};
 use crate::api::Version;
-use crate::format::{Addr, block_checksum, tag_block_of};
+use crate::format::{Addr, block_checksum, first_in_tag_block, tag_block_of};
 use crate::message::{Slot, WriteMode};
 use crate::server::disk_core::Incoming;
 use cluster::{MirrorId, watch};
@@ -30,15 +30,23 @@ pub(crate) struct Rewritten {
     pub bad: Version,
 }
 
+/// What the disk must read back.
+#[derive(Clone, Copy)]
+enum Check {
+    Block(Rewritten),
+    /// Only the block's tag sector, which the disk has rewritten from memory.
+    Tags,
+}
+
 /// The repairs of one disk that do not count yet.
 #[derive(Default)]
 pub(super) struct Unverified {
     /// The blocks for the next round.
-    waiting: BTreeMap<Addr, Rewritten>,
+    waiting: BTreeMap<Addr, Check>,
     /// The blocks that have failed since the last scrub began.
-    worn: BTreeMap<Addr, Rewritten>,
+    worn: BTreeMap<Addr, Check>,
     /// Those that have failed before. They get one more chance.
-    worn_before: BTreeMap<Addr, Rewritten>,
+    worn_before: BTreeMap<Addr, Check>,
     rounds_begun: u64,
     rounds_ended: u64,
 }
@@ -46,7 +54,7 @@ pub(super) struct Unverified {
 pub(super) type SharedUnverified = Arc<watch::Sender<Unverified>>;
 
 impl Unverified {
-    fn add(&mut self, blocks: impl IntoIterator<Item = (Addr, Rewritten)>) {
+    fn add(&mut self, blocks: impl IntoIterator<Item = (Addr, Check)>) {
         for (addr, block) in blocks {
             if !self.worn.contains_key(&addr) {
                 self.worn_before.remove(&addr);
@@ -55,7 +63,7 @@ impl Unverified {
         }
     }
 
-    fn note_worn(&mut self, addr: Addr, block: Rewritten) {
+    fn note_worn(&mut self, addr: Addr, block: Check) {
         if self.worn.len() == WORN_BLOCKS_MAX {
             self.worn.pop_first();
         }
@@ -74,7 +82,8 @@ impl Disk {
         let mirror = write.head.mirror;
         let mut blocks = Vec::new();
         for &slot in write.head.slots.iter().filter(|slot| !slot.lost) {
-            blocks.push((slot.addr(write.base), Rewritten { mirror, slot, bad }));
+            let block = Rewritten { mirror, slot, bad };
+            blocks.push((slot.addr(write.base), Check::Block(block)));
         }
 
         let unverified = Arc::clone(&self.unverified);
@@ -84,6 +93,13 @@ impl Disk {
             }
             done(outcome);
         })
+    }
+
+    /// Queues a tag block that the disk has rewritten from memory.
+    pub(super) fn read_tags_back(&self, block: u32) {
+        let tags = [(first_in_tag_block(block), Check::Tags)];
+        self.unverified
+            .send_modify(|unverified| unverified.add(tags));
     }
 
     /// Waits until the disk has read back all repairs so far.
@@ -139,7 +155,7 @@ impl Disk {
         }
     }
 
-    async fn read_back(&self, blocks: BTreeMap<Addr, Rewritten>) -> Result<(), Faulted> {
+    async fn read_back(&self, blocks: BTreeMap<Addr, Check>) -> Result<(), Faulted> {
         if self.is_faulted() {
             return Err(Faulted);
         }
@@ -155,14 +171,21 @@ impl Disk {
             let tag_block = tag_block_of(neighbours[0].0);
             let tags = self.read_one(tags_start + u64::from(tag_block)).await;
 
-            for &(addr, block) in neighbours {
-                if tags.is_ok() && self.has_contents_at_home(addr, &block).await? {
-                    (self.on_news)(News::Repaired(block));
-                } else if self.is_faulted() {
+            for &(addr, check) in neighbours {
+                let is_cured = match check {
+                    _ if tags.is_err() => false,
+                    Check::Block(block) => self.has_contents_at_home(addr, &block).await?,
+                    Check::Tags => true,
+                };
+                if self.is_faulted() {
                     return Err(Faulted);
-                } else {
-                    self.note_worn(addr, block);
+                }
+
+                if !is_cured {
+                    self.note_worn(addr, check);
                     worn_count += 1;
+                } else if let Check::Block(block) = check {
+                    (self.on_news)(News::Repaired(block));
                 }
             }
         }
@@ -192,7 +215,7 @@ impl Disk {
         Ok(entry != slot.entry() || checksum == slot.checksum)
     }
 
-    fn note_worn(&self, addr: Addr, block: Rewritten) {
+    fn note_worn(&self, addr: Addr, block: Check) {
         self.unverified
             .send_modify(|unverified| unverified.note_worn(addr, block));
         let count = self.unverified.borrow().worn.len() as u64;

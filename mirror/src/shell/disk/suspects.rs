@@ -67,6 +67,7 @@ impl Disk {
         {
             tracing::warn!("rewriting the unreadable tag block {block} from memory");
             self.device.write_and_flush(at, vec![tags]).await?;
+            self.read_tags_back(block);
         }
         Ok(())
     }

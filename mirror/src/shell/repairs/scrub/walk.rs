@@ -93,7 +93,7 @@ pub(crate) fn report(server: &Server) -> ScrubReport {
 struct Walk<'a> {
     client: &'a Client,
     id: DiskId,
-    disk: &'a Disk,
+    disk: &'a Arc<Disk>,
     number: u64,
 }
 
@@ -120,6 +120,8 @@ impl Walk<'_> {
     }
 
     async fn finish(&self) -> Option<()> {
+        // The log and the dirty tags would hide the bad sectors below them.
+        self.disk.checkpoint_detached().await.then_some(())?;
         loop {
             // An order takes effect here, even if no step has had to wait.
             tokio::task::yield_now().await;
