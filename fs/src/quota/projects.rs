@@ -7,7 +7,7 @@
 use super::quota_file::{Account, Project, QuotaFile};
 use crate::charges::{DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
-use crate::ops::{Detail, FileSystem, Locks};
+use crate::ops::{Detail, DirEntry, FileSystem, Locks};
 use crate::snapshot::FOREIGN_DIRECTORY;
 use crate::store::continuity::Continuity;
 use crate::store::inode::{FileKind, Ino};
@@ -326,6 +326,41 @@ impl FileSystem {
         Ok(Some(id))
     }
 
+    /// Returns the directories whose projects have lost their records to the projects around them.
+    /// The caller must hold the right to change projects.
+    ///
+    /// # Errors
+    /// `NoSpace`, those of the disk. A later call continues.
+    pub fn dissolve_lost_projects<'a>(
+        &'a self,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut known = BTreeSet::from([Who::Project(0)]);
+            for (who, account) in self.accounts().await? {
+                known.extend(account.project.map(|_| who));
+            }
+
+            let mut seen = 0;
+            let mut pending = vec![(self.root(), 2)];
+            while let Some((dir, cookie)) = pending.pop() {
+                let entries = self.portion_of(dir, cookie, &mut pending).await?;
+                for entry in entries.iter().filter(|it| it.kind == FileKind::Directory) {
+                    let Ok(inode) = damage(self.inode(entry.ino).await)? else {
+                        continue;
+                    };
+                    if !known.contains(&Who::Project(inode.project)) {
+                        Box::pin(self.join_project(entry.ino, inode.project)).await?;
+                    }
+                    pending.push((entry.ino, 2));
+                }
+                seen += entries.len() as u64;
+                progress("searching for directories that have lost their quotas", seen, 0);
+            }
+            Ok(())
+        })
+    }
+
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes
     /// to the project around it.
     pub fn dissolve_project<'a>(
@@ -413,6 +448,29 @@ impl FileSystem {
         })
     }
 
+    /// Lists some names of a directory, and adds the place of its further ones to `pending`.
+    async fn portion_of(
+        &self,
+        dir: Ino,
+        cookie: u64,
+        pending: &mut Vec<(Ino, u64)>,
+    ) -> Result<Vec<DirEntry>> {
+        let mut entries = Vec::new();
+        let mut take = |entry| {
+            entries.push(entry);
+            entries.len() < PORTION
+        };
+        let listing = self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes);
+        match damage(listing.await) {
+            Ok(_) | Err(FsError::NotDirectory) => {}
+            Err(error) => return Err(error),
+        }
+
+        let last = entries.get(PORTION - 1);
+        pending.extend(last.map(|last| (dir, last.next_cookie)));
+        Ok(entries)
+    }
+
     /// Returns whether the pass has marked anything.
     async fn mark_tree(
         &self,
@@ -430,27 +488,7 @@ impl FileSystem {
         );
 
         while let Some((dir, cookie)) = pending.pop() {
-            let mut entries = Vec::new();
-            let mut take = |entry| {
-                entries.push(entry);
-                entries.len() < PORTION
-            };
-            match damage(
-                self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes)
-                    .await,
-            ) {
-                Ok(_) | Err(FsError::NotDirectory) => {}
-                Err(error) => return Err(error),
-            }
-
-            pending.extend(
-                entries
-                    .last()
-                    .filter(|_| entries.len() == PORTION)
-                    .map(|last| (dir, last.next_cookie)),
-            );
-
-            for entry in entries {
+            for entry in self.portion_of(dir, cookie, &mut pending).await? {
                 if Box::pin(self.mark(Some(dir), entry.ino, marking)).await?
                     && entry.kind == FileKind::Directory
                 {

@@ -722,6 +722,28 @@ async fn a_lost_leaf_lifts_no_limit() {
 }
 
 #[tokio::test]
+async fn outer_limits_cover_lost_projects() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let home = nodes.dir(fs.root(), "home").await;
+    let anna = nodes.dir(home, "anna").await;
+    nodes.project(home).await;
+    nodes.project(anna).await;
+
+    fs.tend_shares(true).await.unwrap();
+    let quota_file = Ino(fs.disk().snapshots().quota_file.unwrap());
+    fs.memory().damage(quota_file.block());
+    fs.repair_all().await.unwrap();
+    nodes.count(async {}).await;
+
+    let project = nodes.project(home).await;
+    fs.dissolve_lost_projects(&mut |_, _, _| {}).await.unwrap();
+    assert_eq!(fs.inode(anna).await.unwrap().project, project);
+    nodes.count(async {}).await;
+    nodes.require_exact("dissolved").await;
+}
+
+#[tokio::test]
 async fn repairs_mend_the_quota_file_and_recount() {
     for victim in [Kind::Inode, Kind::Extents] {
         let nodes = Nodes::new(1, 1024).await;

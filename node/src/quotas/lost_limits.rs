@@ -5,9 +5,9 @@
 //!
 //! Excludes: what a lost limit does to its account (`fs::quota`).
 
-use super::cannot_change;
+use super::{begin_projects, cannot_change};
 use crate::failure::{Context, Outcome};
-use crate::node::{Node, in_full};
+use crate::node::{Answers, Node, in_full, tell};
 use crate::report::answer::Answer;
 use cluster::FsId;
 use cluster::config::{Level, LimitKind, SnapshotCommand};
@@ -16,12 +16,19 @@ use fs::quota::{Limit, Who};
 use std::sync::Arc;
 
 /// Carries out `pulsar quota ack`.
-pub(super) async fn acknowledge(name: &str, fs: Arc<FileSystem>) -> Outcome<Answer> {
+pub(super) async fn acknowledge(name: &str, id: FsId, fs: Arc<FileSystem>, answers: &Answers) -> Outcome<Answer> {
     if fs.lost_limits().await.context(cannot_change)?.is_empty() {
         return Ok(Answer::done(format!("{name} has lost no limits")));
     }
 
+    let answers = answers.clone();
     in_full(async move {
+        // Otherwise their files would escape the limits of the directories around them.
+        let progress = &mut tell(&answers);
+        let _lock = begin_projects(id, &fs, progress).await?;
+        let dissolved = fs.dissolve_lost_projects(progress).await;
+        dissolved.context(cannot_change)?;
+
         fs.give_up_lost_limits().await.context(cannot_change)?;
         fs.recall_shares().await.context(cannot_change)
     })
