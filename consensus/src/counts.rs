@@ -15,9 +15,10 @@ use cluster::node::StorePosition;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// A store saves for the sake of the counts at most once in so many ticks. A peer has therefore
-/// saved a higher count within twice that time after a write.
-pub(crate) const COUNT_TICKS: u64 = 300;
+/// A store saves for the sake of the counts at most once in so many ticks. A witness learns
+/// of a write from the writer's next count, so its peers have saved its own within thrice that
+/// time.
+pub(crate) const COUNT_TICKS: u64 = 200;
 
 /// How far a store has got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -97,8 +98,14 @@ pub(crate) enum Continuity {
     Unbroken,
     /// The store is the same, but a disk lacks writes.
     OldDisk,
-    /// The store has had this higher count.
-    OldStore(SaveCount),
+    /// The store has had a higher count.
+    OldStore,
+}
+
+impl Continuity {
+    pub(crate) fn shows_restore(self) -> bool {
+        matches!(self, Continuity::OldDisk | Continuity::OldStore)
+    }
 }
 
 impl RunNote {
@@ -118,7 +125,7 @@ impl RunNote {
             return Continuity::Unknown;
         }
         if count < self.count {
-            return Continuity::OldStore(self.count);
+            return Continuity::OldStore;
         }
 
         // With `pulsar recover`, the administrator has accepted the disks as they are.
@@ -293,7 +300,7 @@ mod tests {
         assert_eq!(found(5, 20), Continuity::Unbroken);
         assert_eq!(found(6, 21), Continuity::Unbroken, "the note may lag");
         assert_eq!(found(5, 19), Continuity::OldDisk);
-        assert_eq!(found(4, 20), Continuity::OldStore(note.count));
+        assert_eq!(found(4, 20), Continuity::OldStore);
 
         let without_disk = note.compare(&store(5), &VecMap::new());
         assert_eq!(without_disk, Continuity::Unbroken);

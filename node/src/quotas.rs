@@ -209,7 +209,9 @@ impl Node {
         let shown = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
             QuotaOrder::Set { subject, .. } => Some(subject),
-            QuotaOrder::Acknowledge => return lost_limits::acknowledge(name, id, fs, answers).await,
+            QuotaOrder::Acknowledge => {
+                return lost_limits::acknowledge(name, id, fs, answers).await;
+            }
             QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => {
                 bail!("{name} has no quotas")
             }

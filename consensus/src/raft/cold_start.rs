@@ -196,9 +196,9 @@ impl RaftCore {
         match self.age.continuity {
             Continuity::Unbroken => true,
             Continuity::OldDisk => self.hears_all_members(),
-            Continuity::Unknown | Continuity::OldStore(_) => {
-                self.has_proof() || self.hears_of_proof()
-            }
+            // If no peer knows more either, all nodes have returned to one moment on purpose.
+            Continuity::OldStore => self.hears_all_nodes() && !self.is_behind(),
+            Continuity::Unknown => self.has_proof() || self.hears_of_proof(),
         }
     }
 
@@ -431,9 +431,6 @@ impl RaftCore {
     /// Takes what the note of the previous process proves. The owner calls this first.
     pub(crate) fn resume(&mut self, continuity: Continuity) {
         self.age.continuity = continuity;
-        if let Continuity::OldStore(count) = continuity {
-            self.hear_count(self.raw.raft.id, count);
-        }
     }
 
     /// Takes the rank of the configuration that the disks carry. The owner calls this at the start.
@@ -715,13 +712,13 @@ impl RaftCore {
                 wait.absent.push(node);
             } else if is_me || testimony.is_some() {
                 let is_waiting = testimony.map_or_else(|| self.is_waiting(), |t| t.is_waiting);
-                let has_old_disk = is_me && self.age.continuity == Continuity::OldDisk;
+                let is_behind_note = is_me && self.age.continuity.shows_restore();
                 let is_overtaken = is_me && awaited_peer.is_some();
                 wait.waiting.extend(is_waiting.then_some(node));
                 if is_waiting && self.lacks_candidate(node) {
                     wait.with_later_disks.push(node);
                 }
-                if self.is_restored(node) || is_waiting && (has_old_disk || is_overtaken) {
+                if self.is_restored(node) || is_waiting && (is_behind_note || is_overtaken) {
                     wait.restored.push(node);
                 }
             }

@@ -355,7 +355,11 @@ impl FileSystem {
                     pending.push((entry.ino, 2));
                 }
                 seen += entries.len() as u64;
-                progress("searching for directories that have lost their quotas", seen, 0);
+                progress(
+                    "searching for directories that have lost their quotas",
+                    seen,
+                    0,
+                );
             }
             Ok(())
         })

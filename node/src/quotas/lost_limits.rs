@@ -16,7 +16,12 @@ use fs::quota::{Limit, Who};
 use std::sync::Arc;
 
 /// Carries out `pulsar quota ack`.
-pub(super) async fn acknowledge(name: &str, id: FsId, fs: Arc<FileSystem>, answers: &Answers) -> Outcome<Answer> {
+pub(super) async fn acknowledge(
+    name: &str,
+    id: FsId,
+    fs: Arc<FileSystem>,
+    answers: &Answers,
+) -> Outcome<Answer> {
     if fs.lost_limits().await.context(cannot_change)?.is_empty() {
         return Ok(Answer::done(format!("{name} has lost no limits")));
     }

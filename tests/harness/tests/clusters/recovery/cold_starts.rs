@@ -185,3 +185,32 @@ fn a_lone_voter_waits_only_after_boots() {
     cluster.start(&[1]);
     soon("the mount is back again", has_file);
 }
+
+/// No machine boots, as after the rollback of a logical volume.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn images_of_one_shutdown_keep_their_snapshots() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        ..Options::default()
+    });
+    write_synced(&cluster.mount(1).join("file"), b"monday");
+    pulsar(&cluster, 1, &["snapshot", "create", "dev@monday"]);
+    cluster.stop(&[1]);
+    sh(
+        cluster.dir(),
+        "mkdir image; cp -a --sparse=always state/n1/disk.img state/n1/data image",
+    );
+    cluster.start(&[1]);
+    write_synced(&cluster.mount(1).join("file"), b"friday");
+    cluster.stop(&[1]);
+
+    sh(cluster.dir(), "cp -a --sparse=always image/* state/n1");
+    cluster.start(&[1]);
+    let files = sh(&cluster.mount(1), "cat file .snapshots/monday/file");
+    assert_eq!(files, "mondaymonday");
+    assert!(!has_problem(
+        &cluster.status(1).expect("a status"),
+        "data_lost"
+    ));
+}
