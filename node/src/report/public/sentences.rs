@@ -231,14 +231,10 @@ pub fn event(mut event: Event) -> Event {
         | Kind::DiskAdded
         | Kind::DiskRemoved
         | Kind::DiskFault
-        | Kind::Space
         | Kind::CopyStale
         | Kind::CopySyncing
         | Kind::CopyInSync
         | Kind::FsMade
-        | Kind::Mount
-        | Kind::Stall
-        | Kind::Daemon
         | Kind::Healing => return event,
         Kind::Lost => Sentence::from(
             "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar \
@@ -248,7 +244,9 @@ pub fn event(mut event: Event) -> Event {
             let collector = wording.pick("the collector", "garbage collection");
             format!("a scrub, {collector} or a replication found a problem; {ASK_FOR_EVENTS}")
         }),
-        Kind::Task | Kind::Repair => before(None),
+        Kind::Task | Kind::Repair | Kind::Space | Kind::Mount | Kind::Stall | Kind::Daemon => {
+            before(None)
+        }
         Kind::ServiceStarted
         | Kind::ServiceStopped
         | Kind::MemberReplaced
@@ -274,6 +272,18 @@ mod tests {
         let public = problem(&serde_json::from_value(sent).unwrap());
         assert!(public.what.starts_with("new concerns file system dev;"));
         assert!(!format!("{public:?}").contains("secret"), "{public:?}");
+    }
+
+    #[test]
+    fn general_events_show_no_path() {
+        for kind in ["daemon", "mount", "stall", "room"] {
+            let text = "dev: /hr/secret was removed";
+            let sent = json!({
+                "seq": 1, "time_ms": 1, "epoch": 1, "kind": kind, "bad": false, "text": text,
+            });
+            let public = event(serde_json::from_value(sent).unwrap());
+            assert!(!format!("{public:?}").contains("secret"), "{public:?}");
+        }
     }
 
     #[test]
