@@ -5,12 +5,14 @@
 use super::Thread;
 use fs::Ino;
 use linux::{Device, procfs};
-use nix::libc::{O_ACCMODE, O_RDONLY};
+use nix::libc::{O_ACCMODE, O_CLOEXEC, O_RDONLY};
 use std::collections::BTreeSet;
 use std::io;
 
 /// These programs read a script piece by piece while they run it.
 const SHELLS: [&[u8]; 6] = [b"sh", b"ash", b"bash", b"dash", b"ksh", b"zsh"];
+/// A shell hides its script from its children, above the descriptors that the script can name.
+const SCRIPT_DESCRIPTOR_MIN: i32 = 10;
 
 /// Why a file must not change beneath a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,13 +56,9 @@ fn last_name(path: &[u8]) -> &[u8] {
     path.rsplit(|byte| *byte == b'/').next().unwrap_or(path)
 }
 
-/// The name of the script in a command line, if that is a shell's.
-fn script_in(command_line: &[u8]) -> Option<&[u8]> {
-    let mut words = command_line.split(|byte| *byte == 0);
-    if !SHELLS.contains(&last_name(words.next()?)) {
-        return None;
-    }
-    words.find(|word| !word.starts_with(b"-")).map(last_name)
+fn is_shell(command_line: &[u8]) -> bool {
+    let program = command_line.split(|byte| *byte == 0).next();
+    program.is_some_and(|path| SHELLS.contains(&last_name(path)))
 }
 
 impl Thread {
@@ -70,17 +68,16 @@ impl Thread {
         let flags = rest
             .nth(1)
             .and_then(|text| i32::from_str_radix(text, 8).ok());
-        if flags.is_some_and(|flags| flags & O_ACCMODE != O_RDONLY) {
+        let flags = flags.unwrap_or(O_RDONLY);
+        if flags & O_ACCMODE != O_RDONLY {
             return Ok(Some(Reliance::Writes));
+        }
+        if descriptor < SCRIPT_DESCRIPTOR_MIN || flags & O_CLOEXEC == 0 {
+            return Ok(None);
         }
 
         let command_line = procfs::read(self.0, "cmdline")?.unwrap_or_default();
-        let Some(script) = script_in(&command_line) else {
-            return Ok(None);
-        };
-        let path = procfs::link(self.0, &format!("fd/{descriptor}"))?.unwrap_or_default();
-        let is_script = last_name(path.as_os_str().as_encoded_bytes()) == script;
-        Ok(is_script.then_some(Reliance::Runs))
+        Ok(is_shell(&command_line).then_some(Reliance::Runs))
     }
 }
 
@@ -133,11 +130,5 @@ mod tests {
         assert_eq!(parse("rw-p", "00:4a"), None);
         assert_eq!(parse("r--s", "00:4a"), None);
         assert_eq!(parse("r-xp", "00:4b"), None);
-    }
-
-    #[test]
-    fn only_shells_run_their_argument() {
-        assert_eq!(script_in(b"/bin/sh\0-e\0./job\0x\0"), Some(&b"job"[..]));
-        assert_eq!(script_in(b"less\0./job\0"), None);
     }
 }

@@ -75,6 +75,7 @@ beside sh -c 'exec 3>>n2/app/data; echo ready; exec sleep 100'; hinders 'sleep .
 beside sh -c 'exec 3>>n1/app/added; echo ready; exec sleep 100'; hinders 'on n1 has /app/added open for writing'
 beside flock -s n2/app/data sh -c 'echo ready; exec sleep 100'; hinders 'flock .* on n2 has a lock on /app/data'
 beside sh n2/app/job; hinders 'on n2 runs /app/job'
+ln -s n2/app/job link; beside bash -o pipefail link; hinders 'on n2 runs /app/job'
 beside sh -c 'echo ready; exec n2/app/sleep 100'; soon 'readlink /proc/$user/exe | grep app'; hinders 'on n2 runs /app/sleep'
 
 beside sh -c 'exec 3<>n2/app/data; echo ready; exec sleep 100'; two restart
