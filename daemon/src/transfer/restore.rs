@@ -10,7 +10,7 @@ mod users;
 
 use super::present::Lifetime;
 use super::{Meter, Opened};
-use crate::control::transfer::RestoreOrder;
+use crate::control::transfer::{BesidePrograms, RestoreOrder};
 use cluster::config::{Level, RestoreEnd, Snapshot, Work};
 use fs::FsError;
 use fs::restore::{Means, Plan};
@@ -188,6 +188,10 @@ impl Opened {
             (true, false) => Lifetime::Usual,
             (true, true) => Lifetime::Forever,
         };
+        if order.beside_programs != BesidePrograms::Proceed {
+            meter.set("writing back mapped files", 0, 0);
+            self.node.gather_mapped_stores(self.id).await;
+        }
         let paths = [path.clone()];
         let present = self.capture_present(&paths, lifetime, meter).await?;
 

@@ -28,6 +28,8 @@ pub(crate) trait MountUpcalls: Send + Sync {
     fn lost(&self, files: &BTreeSet<Ino>);
     /// See [`MountHandle::write_back_mappings`].
     fn write_back_mappings(&self) -> BoxFuture<'_, ()>;
+    /// The same for only those files into which programs may have stored.
+    fn write_back_stores(&self) -> BoxFuture<'_, ()>;
     /// From now on, the mount refuses the mapped pages that would have to wait.
     fn refuse_writeback(&self);
     /// An inode has lost its last name.
@@ -114,6 +116,13 @@ impl MountUpcalls for Context {
             .into_iter()
             .map(|ino| self.identity.node(ino))
             .collect();
+        Box::pin(self.invalidator.launder(nodes))
+    }
+
+    fn write_back_stores(&self) -> BoxFuture<'_, ()> {
+        let open = self.fs.open_inodes().into_iter();
+        let mut nodes = Vec::from_iter(open.map(|ino| self.identity.node(ino)));
+        nodes.retain(|node| self.may_have_dirty_pages(*node));
         Box::pin(self.invalidator.launder(nodes))
     }
 

@@ -69,6 +69,13 @@ impl Server {
         }
     }
 
+    /// Writes back what programs have stored in shared mappings, on all mounts.
+    pub async fn write_back_stores(&self) {
+        for mount in self.mounts.all() {
+            mount.write_back_stores().await;
+        }
+    }
+
     /// The programs that write or run these files through any mount. This can block.
     ///
     /// # Errors

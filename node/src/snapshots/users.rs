@@ -31,6 +31,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// Finds the programs of this node that write or run some files. `None` if it cannot tell now.
+/// Without any file, it writes back the stores in shared mappings instead.
 pub type UserSearch =
     Arc<dyn Fn(FsId, BTreeSet<Ino>) -> BoxFuture<'static, Option<Vec<FileUser>>> + Send + Sync>;
 
@@ -78,6 +79,22 @@ impl Node {
         }
         let first = lockers.into_iter().take(USERS_MAX);
         Vec::from_iter(first.map(|(ino, pid)| self.own_user(ino, FileUse::Locks, Some(pid))))
+    }
+
+    /// Lets all nodes write back what programs have stored in shared mappings. Otherwise a restore
+    /// would take their files for unchanged.
+    pub async fn gather_mapped_stores(&self, fs: FsId) {
+        // For rc.4: it does not know the question, and so `users_of` will name it.
+        if self.config().level < Level::GUARDS {
+            return;
+        }
+
+        // That also names a node that stays silent here.
+        let files = BTreeSet::new();
+        let question = UsersQuestion { fs, files };
+        let census = &mut UserCensus::default();
+        self.ask_for_users(&self.config().up(), &question, census)
+            .await;
     }
 
     /// The programs that lock, write or run these files on the nodes that are up. It may stop after

@@ -28,6 +28,11 @@ impl Mounts {
             return Some(Vec::new());
         };
 
+        if files.is_empty() {
+            server.write_back_stores().await;
+            return Some(Vec::new());
+        }
+
         let search = tokio::task::spawn_blocking(move || server.reliant_programs(&files));
         let warn = |error: &_| tracing::warn!("cannot find the users of some files: {error}");
         let programs = search.await.ok()?.inspect_err(warn).ok()?;

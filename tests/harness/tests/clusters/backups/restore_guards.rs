@@ -61,7 +61,7 @@ refused 'no restore from old' two snapshot ack dev@old; two snapshot delete dev 
 /// `beside` runs a program on n2, which says `ready` once it has its file.
 const PROGRAMS: &str = r#"
 mkdir n1/app; cp "$(command -v sleep)" n1/app/sleep; echo 'echo ready; sleep 100' >n1/app/job
-for name in data same; do echo old >n1/app/$name; done; one snapshot create dev@old
+for name in data mapped same; do echo old >n1/app/$name; done; one snapshot create dev@old
 echo new | tee n1/app/data >n1/app/added; echo '#' >>n1/app/job; echo >>n1/app/sleep
 beside() { : >ready; setsid "$@" >ready & user=$!; soon 'grep ready ready'; }
 stop() { kill -KILL -$user; wait $user || true; soon '! kill -0 -$user'; }
@@ -74,6 +74,8 @@ hinders() {
 beside sh -c 'exec 3>>n2/app/data; echo ready; exec sleep 100'; hinders 'sleep .* on n2 has /app/data open for writing'
 beside sh -c 'exec 3>>n1/app/added; echo ready; exec sleep 100'; hinders 'on n1 has /app/added open for writing'
 beside flock -s n2/app/data sh -c 'echo ready; exec sleep 100'; hinders 'flock .* on n2 has a lock on /app/data'
+beside python3 -uc "import mmap, os, time; pages = mmap.mmap(os.open('n2/app/mapped', os.O_RDWR), 0); pages[:3] = b'new'; print('ready'); time.sleep(100)"
+refused 'on n2 has /app/mapped open for writing' one snapshot restore dev@old /app --yes; stop
 beside sh n2/app/job; hinders 'on n2 runs /app/job'
 ln -s n2/app/job link; beside bash -o pipefail link; hinders 'on n2 runs /app/job'
 beside sh -c 'echo ready; exec n2/app/sleep 100'; soon 'readlink /proc/$user/exe | grep app'; hinders 'on n2 runs /app/sleep'
