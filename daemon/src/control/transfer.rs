@@ -241,6 +241,10 @@ pub struct RestoreOrder {
     /// What happens if programs use the files that would change.
     #[serde(default)]
     pub beside_programs: BesidePrograms,
+    /// The printable paths that the same command restores next. They count as interrupted from this
+    /// order's first change on.
+    #[serde(default)]
+    pub later_paths: Vec<String>,
 }
 
 /// What a restore does if a program locks, writes or runs a file that it would change.

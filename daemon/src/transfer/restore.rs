@@ -234,6 +234,7 @@ impl Opened {
             guard.keep_saved(present.snapshot.number).await?;
         }
 
+        guard.owe(&order.later_paths).await?;
         guard.outcome = RestoreEnd::Interrupted;
         let restored = self
             .fs

@@ -66,6 +66,29 @@ impl RestoreGuard {
         self.node.change_restores(self.fs, command).await
     }
 
+    /// Records the paths that the command has yet to restore, as if their restores had stopped.
+    ///
+    /// # Errors
+    /// If another restore runs there, or this node was declared dead meanwhile.
+    pub async fn owe(&self, paths: &[String]) -> Outcome<()> {
+        // For rc.4: its log has no records.
+        if self.tagged.is_some() {
+            return Ok(());
+        }
+
+        for path in paths {
+            let record = RestoreRecord {
+                id: RestoreId(self.node.host.random()),
+                path: path.clone(),
+                has_stopped: true,
+                ..self.record.clone()
+            };
+            let command = RestoreCommand::Begin(record);
+            self.node.change_restores(self.fs, command).await?;
+        }
+        Ok(())
+    }
+
     /// Whether the cluster still keeps other restores out. It does not for a node that it has
     /// declared dead.
     #[must_use]
@@ -110,6 +133,8 @@ pub(super) fn holders_of(config: &Config, fs: FsId, number: SnapshotPoint) -> Ve
             format!("restore on {}", node_name(config, restore.life.0))
         } else if restore.source == number {
             format!("interrupted restore of {path}")
+        } else if restore.saved.first() != Some(&number) {
+            format!("state before a repetition of the restore of {path}")
         } else {
             format!("undo of the interrupted restore of {path}")
         });

@@ -137,6 +137,12 @@ impl Manner {
     }
 }
 
+/// What an order to the daemon does.
+enum Step {
+    Plan,
+    Change { later_paths: Vec<String> },
+}
+
 /// A part of a file system of this machine's daemon.
 pub(super) struct Site {
     pub(super) client: Client,
@@ -291,12 +297,12 @@ impl Site {
         )
     }
 
-    fn order_restore(
-        &self,
-        snapshot: &str,
-        manner: Manner,
-        only_plans: bool,
-    ) -> Outcome<RestoreReport> {
+    fn order_restore(&self, snapshot: &str, manner: Manner, step: Step) -> Outcome<RestoreReport> {
+        let only_plans = matches!(step, Step::Plan);
+        let later_paths = match step {
+            Step::Plan => Vec::new(),
+            Step::Change { later_paths } => later_paths,
+        };
         let order = RestoreOrder {
             snapshot: snapshot.into(),
             scope: self.scope.clone(),
@@ -304,6 +310,7 @@ impl Site {
             keeps_forever: manner.present == Present::Stays,
             beside_programs: manner.beside_programs,
             only_plans,
+            later_paths,
         };
         let answer = ask(
             &self.client,
@@ -339,7 +346,8 @@ impl Site {
             },
         };
 
-        let report = self.order_restore(snapshot, manner, false)?;
+        let later_paths = Vec::new();
+        let report = self.order_restore(snapshot, manner, Step::Change { later_paths })?;
         if let Some(first) = report.failures.first() {
             let text = format!(
                 "{} files cannot return to {snapshot}; {first}",
@@ -407,7 +415,7 @@ impl Site {
             removed,
             as_of,
             ..
-        } = self.order_restore(snapshot, manner, true)?;
+        } = self.order_restore(snapshot, manner, Step::Plan)?;
         let mut lines = Vec::new();
         if self.is_root() || modified + removed > 0 {
             let time = as_of
@@ -790,12 +798,14 @@ fn restore_beside(place: &DaemonChoice, args: RestoreArgs, ignores_tenants: bool
             site.confirm(located, &snapshot, manner)?;
         } else if targets.len() > 1 && !force {
             // A program in the last directory must not stop the command after the first one.
-            site.order_restore(&snapshot, manner, true)?;
+            site.order_restore(&snapshot, manner, Step::Plan)?;
         }
     }
 
     let mut results = Vec::new();
     let mut has_failures = false;
+    let others = targets.iter().skip(1);
+    let mut later_paths = Vec::from_iter(others.map(|(located, _)| show_path(&located.0)));
     for (located, site) in &targets {
         let path = show_path(&located.0);
         let inner = Path::new(OsStr::from_bytes(&located.0));
@@ -805,7 +815,8 @@ fn restore_beside(place: &DaemonChoice, args: RestoreArgs, ignores_tenants: bool
         site.require_no_service(located, manner)?;
         clear_the_way(place, site, &path, &snapshot, manner, &mounts)?;
 
-        let report = site.order_restore(&snapshot, manner, false)?;
+        let later_paths = std::mem::take(&mut later_paths);
+        let report = site.order_restore(&snapshot, manner, Step::Change { later_paths })?;
         has_failures |= report.failed > 0;
         if let Some(saved) = &report.saved {
             warn_if_saved_whole(place, &fs, &snapshot, saved, &path);
@@ -839,7 +850,7 @@ fn clear_the_way(
     let dir = mount.map(|mount| mount.dir.join(OsStr::from_bytes(&site.scope.dir.0)));
     if super::role::is_replica(&site.client, &site.fs)? {
         // A restore that is refused must not end the replication.
-        site.order_restore(snapshot, manner, true)?;
+        site.order_restore(snapshot, manner, Step::Plan)?;
         if let Some(text) = super::role::promote_as_it_is(&site.client, &site.fs)? {
             tell!("{text}");
         }

@@ -4,7 +4,7 @@
 
 use super::{Problem, ProblemCode};
 use crate::snapshots::restores::interrupted_by_tags;
-use cluster::config::Config;
+use cluster::config::{Config, Work};
 
 pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
     for (id, info) in &config.filesystems {
@@ -17,7 +17,11 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
 
         let fs = &info.name;
         for snapshot in config.snapshots_of(*id).shown() {
-            if !sources.contains(&snapshot.number) {
+            // The command has further directories to restore, or repeats the restore.
+            let mut work = config.retention_of(*id).work_on(snapshot.number);
+            let is_continuing =
+                work.any(|(life, work)| work == Work::RestoreCommand && !config.has_ended(life));
+            if !sources.contains(&snapshot.number) || is_continuing {
                 continue;
             }
 
@@ -27,8 +31,8 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
                  restored"
             );
             let action = format!(
-                "run the restore again ('pulsar snapshot list {fs}' shows its path), or accept \
-                 the files as they are with 'pulsar snapshot ack {fs}@{name}'"
+                "run the restore again ('pulsar snapshot list {fs}' or 'pulsar history' shows its \
+                 path), or accept the files as they are with 'pulsar snapshot ack {fs}@{name}'"
             );
             let problem = Problem::new(ProblemCode::RestoreInterrupted, what, action);
             out.push(problem.of_fs(fs).of_item(name));

@@ -97,6 +97,17 @@ exec 3>>n2/b/file; refused '/b/file open for writing' one snapshot restore dev@o
 exec 3>&-; one snapshot restore dev@old --yes; grep old n1/b/file
 "#;
 
+/// The command dies after its first directory.
+const KILLED_BETWEEN: &str = r#"
+mkdir n1/a n1/b; for dir in a b; do one quota set "$PWD/n1/$dir"; done; echo old >n1/a/file; fill n1/b old
+one snapshot create dev@old --path /a --path /b; echo new >n1/a/file; fill n1/b new; mkfifo lines
+"$program" --config state/n1/pulsar.toml snapshot restore dev@old --yes >lines & restore=$!
+read -r line <lines; kill -KILL $restore; soon is_interrupted; grep old n1/a/file
+refused 'interrupted restore needs old' two snapshot delete dev@old
+two snapshot restore dev@old --yes; test "$(versions n2/b)" = '1500 old'; soon '! is_interrupted'
+two snapshot delete dev@old
+"#;
+
 fn two_nodes() -> RealCluster {
     RealCluster::up(&Options {
         nodes: 2,
@@ -190,3 +201,9 @@ for name in $(ls n1/.snapshots); do refused 'has the hold.*unfinished-restore' t
 one snapshot restore dev@old /wiki --force; if is_interrupted; then exit 1; fi
 test "$(versions n2/wiki)" = '1500 old'; one snapshot delete dev $(ls n1/.snapshots)
 "#;
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_second_directory_counts_as_interrupted() {
+    run(&two_nodes(), KILLED_BETWEEN);
+}
