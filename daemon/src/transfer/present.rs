@@ -70,7 +70,7 @@ impl Opened {
         lifetime: Lifetime,
         meter: &Meter,
     ) -> Outcome<Side> {
-        let scope = Box::pin(self.scope_around(paths, meter)).await?;
+        let scope = Box::pin(self.scope_around(paths, lifetime, meter)).await?;
         meter.set("taking a snapshot", 0, 0);
 
         // A caller that gives up must not leave a hidden snapshot without its `Side`.
@@ -112,7 +112,12 @@ impl Opened {
     }
 
     /// The smallest scope that has these paths. `None` stands for the whole file system.
-    async fn scope_around(&self, paths: &[Path], meter: &Meter) -> Outcome<Option<PreparedScope>> {
+    async fn scope_around(
+        &self,
+        paths: &[Path],
+        lifetime: Lifetime,
+        meter: &Meter,
+    ) -> Outcome<Option<PreparedScope>> {
         let mut borders = Vec::new();
         for path in paths {
             match self.border_around(path).await? {
@@ -123,8 +128,16 @@ impl Opened {
 
         let borders = normal_paths(&borders);
         let mut progress = |text: &str, done, total| meter.set(text, done, total);
-        let prepared = self.node.prepare_scope(&self.name, &borders, &mut progress);
-        match prepared.await {
+        let node = &self.node;
+        let prepared = if lifetime == Lifetime::Passing {
+            let within = Vec::from_iter(paths.iter().map(|path| path.0.to_vec()));
+            node.prepare_scope_within(&self.name, &borders, &within, &mut progress)
+                .await
+        } else {
+            node.prepare_scope(&self.name, &borders, &mut progress)
+                .await
+        };
+        match prepared {
             Ok(Ok(scope)) => Ok(Some(scope)),
             // Damage or a lack of space can rule a scope out, and then a restore is needed most.
             Ok(Err(why)) | Err(why) => {

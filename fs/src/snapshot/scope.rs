@@ -22,7 +22,7 @@ use crate::store::parents;
 use crate::store::transaction::{Duty, Source};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::frozen::Frozen;
-use cluster::config::{InodePlace, ProjectSet, ScopePart, Snapshot, SnapshotScope};
+use cluster::config::{InodePlace, ProjectSet, ScopePart, Snapshot, SnapshotScope, is_within};
 use cluster::{BoxFuture, VecSet};
 use sld::{FlushTarget, Mode, TokenSet};
 
@@ -159,13 +159,15 @@ impl FileSystem {
     }
 
     /// Marks the strays in the directories of a scoped snapshot, and makes that durable. The search
-    /// reads the snapshot, so no rename can hide a file from it.
+    /// reads the snapshot, so no rename can hide a file from it. It covers only the paths in
+    /// `within`, so it proves nothing for a later snapshot unless these are the scope's own.
     ///
     /// # Errors
     /// [`FOREIGN_DIRECTORY`]; damage of a directory; those of the disk.
     pub fn mark_strays<'a>(
         &'a self,
         snapshot: &'a Snapshot,
+        within: &'a [Vec<u8>],
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -179,7 +181,7 @@ impl FileSystem {
 
             let mut seen = 0;
             for part in snapshot.scope.directories() {
-                let mut pending = vec![(Ino(part.top()), AFTER_DOTS)];
+                let mut pending = self.begin_search(&view, part, within).await?;
                 while let Some((dir, cookie)) = pending.pop() {
                     let entries = view.some_entries(dir, cookie).await?;
                     if let Some(last) = entries.get(REQUEST_INODES - 1) {
@@ -187,7 +189,8 @@ impl FileSystem {
                     }
 
                     for entry in &entries {
-                        self.mark_if_stray(&view, part, entry).await?;
+                        self.mark_if_stray(&view, part, entry.ino, entry.kind)
+                            .await?;
                         if entry.kind == FileKind::Directory {
                             pending.push((entry.ino, AFTER_DOTS));
                         }
@@ -202,6 +205,34 @@ impl FileSystem {
             self.require_snapshots(&[snapshot.number])?;
             continuity.check(self.disk())
         })
+    }
+
+    /// Marks those of the paths that are strays of this part, and returns its directories to
+    /// search.
+    async fn begin_search(
+        &self,
+        view: &FileSystem,
+        part: &ScopePart,
+        within: &[Vec<u8>],
+    ) -> Result<Vec<(Ino, u64)>> {
+        let own = part.path.as_bytes();
+        if within.iter().any(|path| is_within(own, path)) {
+            return Ok(vec![(Ino(part.top()), AFTER_DOTS)]);
+        }
+
+        let mut directories = Vec::new();
+        for path in within.iter().filter(|path| is_within(path, own)) {
+            let found = match view.lookup_path(path).await {
+                Err(FsError::NotFound | FsError::NotDirectory) => continue,
+                found => found?,
+            };
+            self.mark_if_stray(view, part, found.ino, found.kind)
+                .await?;
+            if found.kind == FileKind::Directory {
+                directories.push((found.ino, AFTER_DOTS));
+            }
+        }
+        Ok(directories)
     }
 
     /// Lists the next entries of a snapshot's directory, and fetches their inodes.
@@ -224,15 +255,16 @@ impl FileSystem {
         &self,
         view: &FileSystem,
         part: &ScopePart,
-        entry: &DirEntry,
+        ino: Ino,
+        kind: FileKind,
     ) -> Result<()> {
         // A stray that has changed since the snapshot point has no old version.
-        match damage(view.inode(entry.ino).await)? {
+        match damage(view.inode(ino).await)? {
             Ok(inode) if part.projects.contains(inode.project) => Ok(()),
-            Ok(_) if entry.kind == FileKind::Directory => Err(FOREIGN_DIRECTORY),
-            Err(error) if entry.kind == FileKind::Directory => Err(error),
+            Ok(_) if kind == FileKind::Directory => Err(FOREIGN_DIRECTORY),
+            Err(error) if kind == FileKind::Directory => Err(error),
             _ if planted::is(Bug::SearchIgnoresStrays) => Ok(()),
-            _ => self.mark_stray(entry.ino).await,
+            _ => self.mark_stray(ino).await,
         }
     }
 

@@ -74,10 +74,14 @@ struct StraySearch {
 
 impl StraySearch {
     /// The inner error says why the directories cannot have a snapshot of their own.
-    async fn mark_strays(&self, progress: Progress<'_>) -> Outcome<Outcome<()>> {
+    async fn mark_strays(
+        &self,
+        within: &[Vec<u8>],
+        progress: Progress<'_>,
+    ) -> Outcome<Outcome<()>> {
         let paths = self.snapshot.scope.paths().join(", ");
         let what = || format!("cannot take a snapshot of {paths}");
-        match self.fs.mark_strays(&self.snapshot, progress).await {
+        match self.fs.mark_strays(&self.snapshot, within, progress).await {
             Err(error) if error.is_damage() || error == fs::snapshot::FOREIGN_DIRECTORY => {
                 Ok(Err(error).context(what))
             }
@@ -235,6 +239,23 @@ impl Node {
         paths: &[String],
         progress: Progress<'_>,
     ) -> Outcome<Outcome<PreparedScope>> {
+        let within = Vec::from_iter(paths.iter().map(|path| path.as_bytes().to_vec()));
+        self.prepare_scope_within(name, paths, &within, progress)
+            .await
+    }
+
+    /// Like [`Node::prepare_scope`], for a hidden snapshot of which only the paths in `within` will
+    /// be read. So one file does not cost a search of its whole directory.
+    ///
+    /// # Errors
+    /// If the cluster cannot take any snapshot now.
+    pub async fn prepare_scope_within(
+        self: &Arc<Self>,
+        name: &str,
+        paths: &[String],
+        within: &[Vec<u8>],
+        progress: Progress<'_>,
+    ) -> Outcome<Outcome<PreparedScope>> {
         let planned = match self.find_scope(name, paths, progress).await? {
             Ok(planned) => planned,
             refused => return Ok(refused),
@@ -245,7 +266,7 @@ impl Node {
 
         // A search can take an hour, and new volumes and other snapshots need the lock meanwhile.
         drop(planned);
-        if let Err(why) = search.mark_strays(progress).await? {
+        if let Err(why) = search.mark_strays(within, progress).await? {
             return Ok(Err(why));
         }
 
@@ -256,7 +277,10 @@ impl Node {
             refused => return Ok(refused),
         };
         match self.begin_search(&prepared, Some(&search)).await? {
-            Some(second) => Ok(second.mark_strays(progress).await?.map(|()| prepared)),
+            Some(second) => Ok(second
+                .mark_strays(within, progress)
+                .await?
+                .map(|()| prepared)),
             None => Ok(Ok(prepared)),
         }
     }

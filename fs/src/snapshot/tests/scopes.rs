@@ -130,7 +130,8 @@ impl Scene {
                     },
                     origin,
                 );
-                let marked = self.fs.mark_strays(&hidden, &mut |_, _, _| {}).await;
+                let all = [b"/".to_vec()];
+                let marked = self.fs.mark_strays(&hidden, &all, &mut |_, _, _| {}).await;
                 self.delete(&[hidden.number].into());
                 if marked == Err(FOREIGN_DIRECTORY) {
                     return None;
