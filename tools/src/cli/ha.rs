@@ -615,16 +615,20 @@ fn show(items: &[ServiceStatus], _: bool) {
     );
 }
 
-/// Stores and troupes that exist already stay as they are.
+/// Stores and troupes that are open already stay so.
 fn refuse_new_open_listeners(place: &DaemonChoice, entries: &[language::Entry]) -> Outcome<()> {
     let open = Vec::from_iter(entries.iter().filter(|entry| is_open(&entry.spec)));
     if open.is_empty() {
         return Ok(());
     }
 
-    let existing = all_items(place)?;
+    let printed =
+        expect_answer!(ask_with(place, Order::Print, drop)?, Answer::Done { text } => text);
+    let existing = language::read(printed.as_bytes())
+        .map_err(|(_, why)| Failure::new(format!("cannot read the present services: {why}")))?;
     for entry in open {
-        if !existing.iter().any(|item| item.name == entry.name.as_str()) {
+        let is_same = |old: &language::Entry| old.name == entry.name && is_open(&old.spec);
+        if !existing.iter().any(is_same) {
             let remedy = "give its section a password_file";
             return Err(open_listener(&entry.name, &entry.spec, remedy));
         }

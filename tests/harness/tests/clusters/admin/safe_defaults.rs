@@ -72,3 +72,16 @@ timeout 30 sh -c "until curl --noproxy '*' -fsS ${page}page.json | grep -qF '$PW
 "#,
     );
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_file_drops_a_password_unasked() {
+    script(
+        r#"
+port=$(python3 -c 'import socket; free = socket.socket(); free.bind(("127.0.0.1", 0)); print(free.getsockname()[1])')
+echo a-long-secret-password >password; pulsar kv add store --listen "$port" --password-file password
+pulsar apply --print | grep -v password >open; refused --no-password pulsar apply open
+pulsar apply open --no-password; pulsar apply open
+"#,
+    );
+}
