@@ -170,7 +170,7 @@ impl View {
 
     /// The form of attributes in a reply.
     pub(super) fn shown(&self, attributes: &Attributes) -> FileAttr {
-        self.0.identity.attributes(attributes)
+        self.0.live_attributes(attributes)
     }
 
     /// Attributes for a stand-in or a freed inode. No program gets them.

@@ -47,7 +47,7 @@ impl Context {
     }
 
     /// The attributes of a live inode, as the kernel gets them.
-    pub(super) fn live_attributes(&self, attributes: &Attributes) -> FileAttr {
+    pub(crate) fn live_attributes(&self, attributes: &Attributes) -> FileAttr {
         let shown = self.identity.attributes(attributes);
         if is_device(&shown) && self.is_replica() {
             self.close_device(shown)
