@@ -250,7 +250,7 @@ fn paragraph(label: &str, story: &Story, with_names: bool) -> String {
     let named = BTreeSet::from_iter(different.take(PROBLEMS_MAX));
     lines.extend(named.iter().map(|other| format!("Likewise: {other}")));
     if let unnamed @ 1.. = story.alike.len() - named.len() {
-        lines.push(format!("Likewise: {unnamed} more"));
+        lines.push(format!("The same holds for {unnamed} more."));
     }
 
     let mut began = format!("It began at {}.", show_time(word.began_s));
@@ -399,7 +399,7 @@ mod tests {
         let text = Message::of(&alert, &ORIGIN, false).plain();
         assert_eq!(text.matches("PROBLEM").count(), 2, "{text}");
         assert!(text.contains("[fs_full]\nThis includes fs_filling and snapshots_paused."));
-        assert!(text.contains("Likewise: 99 more"), "{text}");
+        assert!(text.contains("holds for 99 more"), "{text}");
     }
 
     #[test]

@@ -223,7 +223,8 @@ fn check_name(name: &str, status: &Status) -> Outcome<()> {
     }
     bail!(
         "no node, disk, file system, service or current problem has the name '{name}', so nothing \
-         was muted; this node knows: {}",
+         was muted; name a quota by its path from the root of its file system; this \
+         node knows: {}",
         shown.join(", ")
     );
 }

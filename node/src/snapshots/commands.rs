@@ -334,9 +334,13 @@ impl Node {
             .iter()
             .find_map(|snapshot| Some((&snapshot.title.name, tagged(snapshot)?)))
         {
-            let remedy = format!(
-                "leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first"
-            );
+            let remedy = if restores::is_tag_of_restore(tag) {
+                "leave it out, or finish the interrupted restore that 'pulsar status' names".into()
+            } else {
+                format!(
+                    "leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first"
+                )
+            };
             bail!("nothing was deleted: {held} has the hold {tag}; {remedy}");
         }
 

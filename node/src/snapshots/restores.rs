@@ -8,6 +8,7 @@
 mod tagged;
 
 pub(crate) use tagged::interrupted_sources as interrupted_by_tags;
+pub(super) use tagged::is_tag_of_restore;
 
 use crate::failure::{Failure, Outcome, bail};
 use crate::node::{NEWS_TIME_MAX, Node};

@@ -72,7 +72,8 @@ enum WebhookFormat {
 pub(super) struct MuteArgs {
     /// The problem's code, such as fs_filling, or 'all'
     code: String,
-    /// Its node, disk, file system, service, volume or quota [default: any]
+    /// Its node, disk, file system, service or volume, or a quota's path from the root of its file
+    /// system [default: any]
     name: Option<String>,
     /// End the mute after this time, such as 2h or 30d [default: never]
     #[arg(long = "for", value_name = "TIME", value_parser = token::time)]

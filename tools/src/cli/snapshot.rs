@@ -71,8 +71,7 @@ pub(super) enum SnapshotCommand {
     /// present state
     #[command(visible_alias = "rollback")]
     Restore(restore::RestoreArgs),
-    /// Accept the files as an interrupted restore from these snapshots has left them. This ends its
-    /// holds and its problem
+    /// Accept what an interrupted restore has left, and end its holds
     #[command(alias = "acknowledge")]
     Ack(Which),
 }

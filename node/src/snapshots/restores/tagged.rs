@@ -29,6 +29,10 @@ pub(super) struct Tagged {
     newly_tagged: Option<SnapshotPoint>,
 }
 
+pub(crate) fn is_tag_of_restore(tag: &str) -> bool {
+    tag.trim_start_matches(SAVED).starts_with(SOURCE)
+}
+
 fn tag_of(path: &str) -> String {
     let digest = blake3::hash(path.as_bytes()).to_hex();
     format!("{SOURCE}{digest:.16}")
