@@ -340,6 +340,10 @@ impl Config {
         }
 
         for rival in rivals.into_iter().filter(|rival| *rival != best) {
+            if !is_late && self.supersedes(mirror, best, rival, found) {
+                continue;
+            }
+
             // A partner without a finding of its own may have copied the old contents.
             let shared = in_sync.contains(&rival).then_some(rollback);
             self.note_rival(mirror, rival, found.get(&rival).or(shared));

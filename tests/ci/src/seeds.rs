@@ -64,7 +64,7 @@ const FIXED: [(&str, u64, [u64; 3]); 38] = [
 
 /// Single runs. A seed plays another history after each change of the messages, so none of these
 /// guards against a certain bug.
-const SHORT: [&str; 19] = [
+const SHORT: [&str; 20] = [
     "--seed 301301 --mode concurrent --steps 40",
     "--seed 201674 --mode exact",
     "--seed 840233 --mode exact",
@@ -84,6 +84,7 @@ const SHORT: [&str; 19] = [
     "--sweep 1 --before return --after 163",
     "--sectors sample",
     "--seed 46 --mode cold-starts",
+    "--seed 345 --mode cold-starts",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.

@@ -58,6 +58,24 @@ impl Config {
         true
     }
 
+    /// Whether `best` has all writes of a stale copy, which therefore needs no comparison.
+    pub(super) fn supersedes(
+        &self,
+        mirror: MirrorId,
+        best: DiskId,
+        stale: DiskId,
+        found: &Found,
+    ) -> bool {
+        if self.level < Level::GUARDS || found.contains_key(&stale) {
+            return false;
+        }
+
+        // The first epoch says nothing about a copy's age.
+        let first_lacking = self.first_epoch_lacking(mirror, best, found);
+        let age = self.age_of(mirror, stale);
+        age.is_some_and(|age| FIRST_EPOCH < age && age < first_lacking)
+    }
+
     /// The last epoch of which a stale copy may have all writes. An image lacks the end of its
     /// epoch, and the comparison has already shown whether it knows of later writes than another.
     fn last_whole_epoch(&self, mirror: MirrorId, disk: DiskId) -> Epoch {
