@@ -30,8 +30,6 @@ if [ "$1" = cargo ]; then
         --target-dir install-build pulsar-tools
     echo "$PWD/installed/bin/pulsar"
 else
-    # ./ci gets this toolchain if rustup cannot add the processor.
-    [ "$1" != aarch64 ] || PATH=$tree/target/tools/arm64-rust/bin:$PATH
     [ -s "built-$1" ] || DPKG_DEB_COMPRESSOR_TYPE=gzip source/packaging/release --untagged --profile "$profile" "$1" >"built-$1"
     cat "built-$1"
 fi

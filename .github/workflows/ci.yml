@@ -30,9 +30,7 @@ jobs:
           path: |
             ~/.cargo/registry/index
             ~/.cargo/registry/cache
-            target/*/.fingerprint
             target/*/build
-            target/*/deps
             target/tools
           key: libraries-ubuntu-24.04-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.cargo/*.toml', 'ci', 'tests/ci/rust-version') }}
       - name: Cache the program of the last release

@@ -25,28 +25,42 @@ macro_rules! id {
 
 id!(
     /// A member of the cluster: 1, 2, 3 … in order of joining.
-    NodeId(u32), "n");
+    NodeId(u32),
+    "n"
+);
 id!(
     /// A disk that a node contributes to the cluster.
-    DiskId(u32), "d");
+    DiskId(u32),
+    "d"
+);
 id!(
     /// A mirror: `copies` equal areas on disks of different nodes. The first one is 1.
-    MirrorId(u32), "m");
+    MirrorId(u32),
+    "m"
+);
 id!(
     /// A file system on the shared logical disk.
-    FsId(u32), "fs");
+    FsId(u32),
+    "fs"
+);
 id!(
     /// A span of stable configuration. It grows by one with every change of membership or of an
     /// in-sync set.
-    Epoch(u64), "e");
+    Epoch(u64),
+    "e"
+);
 id!(
     /// A span in which the epoch and the set of mirrors stay the same. It grows with every epoch,
     /// growth and trim.
-    Revision(u64), "r");
+    Revision(u64),
+    "r"
+);
 id!(
     /// One period of a node's membership. The number grows when the node's daemon starts, and when
     /// the cluster readmits a node that it had declared dead.
-    Incarnation(u64), "i");
+    Incarnation(u64),
+    "i"
+);
 
 impl Epoch {
     /// The epoch after this one.

@@ -14,6 +14,7 @@
 pub mod buffer;
 pub mod calls;
 pub mod config;
+mod encoding;
 pub mod gauge;
 pub mod ids;
 pub mod link;
@@ -31,6 +32,7 @@ pub mod unflushed;
 pub mod watch;
 
 pub use config::{Command, Config};
+pub use encoding::{DecodeError, EncodeError, undecodable};
 pub use ids::{BLOCK_SIZE, BlockNo, DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId, Revision};
 pub use member_list::{MemberList, PeerAddr};
 pub use node::{Cluster, Layer, ProposeError, View};

@@ -458,8 +458,8 @@ mod tests {
                 ),
             }
 
-            let bytes = postcard::to_stdvec(&(&tree, &tree_set)).unwrap();
-            assert_eq!(postcard::to_stdvec(&(&map, &set)).unwrap(), bytes);
+            let bytes = postcard::to_vec(&(&tree, &tree_set)).unwrap();
+            assert_eq!(postcard::to_vec(&(&map, &set)).unwrap(), bytes);
             assert_eq!(
                 postcard::from_bytes::<(VecMap<_, _>, VecSet<_>)>(&bytes).unwrap(),
                 (map.clone(), set.clone())
@@ -469,8 +469,7 @@ mod tests {
 
     #[test]
     fn decoding_sorts_and_drops_duplicates() {
-        let bytes =
-            postcard::to_stdvec(&(vec![(3u8, 1u8), (1, 2), (3, 3)], vec![3u8, 1, 3])).unwrap();
+        let bytes = postcard::to_vec(&(vec![(3u8, 1u8), (1, 2), (3, 3)], vec![3u8, 1, 3])).unwrap();
         let (map, set): (VecMap<u8, u8>, VecSet<u8>) = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(
             (Vec::from_iter(map), &*set),

@@ -71,7 +71,7 @@ impl Machine {
     }
 
     /// Decodes a state of version 2.
-    pub(crate) fn decode_2(bytes: &[u8]) -> Result<Machine, postcard::Error> {
+    pub(crate) fn decode_2(bytes: &[u8]) -> Result<Machine, cluster::DecodeError> {
         let (config, answers): (Config2, _) = postcard::from_bytes(bytes)?;
         Ok(Machine {
             config: config.into(),

@@ -79,7 +79,7 @@ pub enum Wire {
 impl Wire {
     /// Decodes a message. That of an earlier release lacks up to three fields, and a zero stands
     /// for an empty one.
-    pub fn decode(bytes: &[u8]) -> postcard::Result<Wire> {
+    pub fn decode(bytes: &[u8]) -> Result<Wire, cluster::DecodeError> {
         postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0; 3]].concat()))
     }
 

@@ -197,6 +197,12 @@ enum Saving {
 #[error("the saved cluster state is inconsistent: {0}")]
 pub struct RaftError(String);
 
+impl RaftError {
+    fn undecodable(error: cluster::DecodeError) -> RaftError {
+        RaftError(cluster::undecodable(error).to_string())
+    }
+}
+
 impl RaftCore {
     /// Restores a core from its saved state.
     pub fn new(
@@ -475,7 +481,7 @@ impl RaftCore {
         if self.raw.raft.state != StateRole::Leader || self.has_full_backlog() {
             return false;
         }
-        let Ok(data) = postcard::to_allocvec(request) else {
+        let Ok(data) = postcard::to_vec(request) else {
             return false;
         };
         self.raw.propose(Vec::new(), data).is_ok()
@@ -782,7 +788,7 @@ impl RaftCore {
         })
     }
 
-    fn apply(&mut self, entry: &Entry, work: &mut Work) -> Result<(), postcard::Error> {
+    fn apply(&mut self, entry: &Entry, work: &mut Work) -> Result<(), cluster::DecodeError> {
         match entry.get_entry_type() {
             EntryType::EntryNormal if entry.data.is_empty() => {}
             EntryType::EntryNormal => {
@@ -931,11 +937,11 @@ pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
         bytes.extend_from_slice(&levels.to_le_bytes());
     } else {
         bytes.extend_from_slice(&(levels | HAS_HISTORY).to_le_bytes());
-        bytes = postcard::to_extend(&machine.history, bytes).ok()?;
+        postcard::to_extend(&machine.history, &mut bytes).ok()?;
     }
 
-    let encoded =
-        postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_sections(bytes));
+    let encoded = postcard::to_extend(machine, &mut bytes)
+        .and_then(|()| machine.config.append_sections(bytes));
     encoded
         .map_err(|e| tracing::error!("cannot encode the cluster state: {e}"))
         .ok()
@@ -982,7 +988,7 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
     let (history, body) = if features & HAS_HISTORY == 0 {
         (History::default(), body)
     } else {
-        postcard::take_from_bytes(body).map_err(|e| RaftError(e.to_string()))?
+        postcard::take_from_bytes(body).map_err(RaftError::undecodable)?
     };
 
     let with_sections =
@@ -992,7 +998,7 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
     } else {
         postcard::take_from_bytes(body).and_then(with_sections)
     };
-    match machine.map_err(|e| RaftError(e.to_string()))? {
+    match machine.map_err(RaftError::undecodable)? {
         machine if machine.config.level > Level::OWN => Err(RaftError(
             "a newer program has written it; use that one".into(),
         )),

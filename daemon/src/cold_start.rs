@@ -62,7 +62,9 @@ impl RunNoteFile {
     pub(crate) fn load(&self) -> Option<RunNote> {
         let found = match patiently(|| std::fs::read(&self.path)) {
             Err(error) if proves_absence(&error) => return None,
-            read => read.and_then(|bytes| postcard::from_bytes(&bytes).map_err(io::Error::other)),
+            read => {
+                read.and_then(|bytes| postcard::from_bytes(&bytes).map_err(cluster::undecodable))
+            }
         };
         match found {
             Ok(OwnedNote { owner, note }) => (owner == self.owner).then_some(note),
@@ -99,7 +101,7 @@ impl RunNoteFile {
     /// One call overwrites the old note, so a killed daemon leaves a whole one.
     fn write(&self, note: RunNote) -> io::Result<()> {
         let owner = self.owner.clone();
-        let bytes = postcard::to_allocvec(&OwnedNote { owner, note }).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(&OwnedNote { owner, note }).map_err(io::Error::other)?;
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o600);
         options.open(&self.path)?.write_all_at(&bytes, 0)

@@ -66,7 +66,9 @@ impl Acl {
         }
 
         let entries: Vec<Entry> = bytes[HEAD..]
-            .chunks_exact(ENTRY)
+            .as_chunks::<ENTRY>()
+            .0
+            .iter()
             .map(|e| {
                 let tag = get_u16(e, 0);
                 let id = if matches!(tag, USER | GROUP) {

@@ -52,7 +52,7 @@ async fn measure<F>(
             let work = work.clone();
             let done = Arc::clone(&done);
             tokio::spawn(async move {
-                for i in 0.. {
+                for i in 0..u64::MAX {
                     work(i * jobs + j).await;
                     done.fetch_add(1, Ordering::Relaxed);
                 }

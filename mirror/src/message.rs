@@ -513,7 +513,7 @@ impl Wire {
 
     /// Encodes a message.
     pub(crate) fn encode(&self, heard: &Positions, parts: Vec<Bytes>) -> Message {
-        let mut head = postcard::to_stdvec(self).expect("a message is plain data");
+        let mut head = postcard::to_vec(self).expect("a message is plain data");
         head.extend(heard.encode());
         Message {
             head: head.into(),

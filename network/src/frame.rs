@@ -190,8 +190,10 @@ pub(crate) async fn read(
     let mut lens = vec![0u8; 4 * parts_len];
     stream.read_exact(&mut lens).await?;
     let lens: Vec<usize> = lens
-        .chunks_exact(4)
-        .map(|l| u32::from_le_bytes([l[0], l[1], l[2], l[3]]) as usize)
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(|l| u32::from_le_bytes(*l) as usize)
         .collect();
     let total = lens
         .iter()

@@ -41,7 +41,8 @@ mod whereabouts;
 
 pub use port::bind_port;
 pub use tls::{
-    ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name,
+    ALPN_JOIN, ALPN_MEMBER, TlsIdentity, crypto_provider, guest_config, is_certificate_of, key_of,
+    node_name,
 };
 
 use cluster::Timing;

@@ -223,7 +223,7 @@ impl Shared {
             .read_to_end(MEMBER_LIST_BYTES_MAX)
             .await
             .map_err(io::Error::other)?;
-        postcard::from_bytes(&bytes).map_err(io::Error::other)
+        postcard::from_bytes(&bytes).map_err(cluster::undecodable)
     }
 
     /// Checks whether the peer closed a connection because this node was removed, or is a clone.
@@ -266,7 +266,7 @@ pub(super) async fn answer(
     };
 
     let bytes = if padding.is_empty() {
-        postcard::to_allocvec(&*shared.member_list.read()).expect("a member list is plain data")
+        postcard::to_vec(&*shared.member_list.read()).expect("a member list is plain data")
     } else {
         padding
     };

@@ -455,7 +455,7 @@ mod tests {
     use super::super::tls::{self, TlsIdentity, node_name};
     use super::*;
     use cluster::NodeId;
-    use rustls::crypto::ring::{ALL_CIPHER_SUITES, default_provider};
+    use rustls::crypto::ring::ALL_CIPHER_SUITES;
     use rustls::{ClientConnection, ServerConnection, StreamOwned};
     use std::io::{Read, Write};
 
@@ -483,7 +483,7 @@ mod tests {
         };
         let provider = rustls::crypto::CryptoProvider {
             cipher_suites: vec![suite],
-            ..default_provider()
+            ..tls::crypto_provider()
         };
         let client = tls::client_with(provider, true)
             .unwrap()

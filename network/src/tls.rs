@@ -212,9 +212,18 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     Ok(t)
 }
 
+/// The cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "the other provider would add a large C library to each build"
+)]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// TLS settings of the accepting end.
 pub(super) fn server_tls(identity: &TlsIdentity) -> io::Result<rustls::ServerConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let clients = KeyOwner::new(&provider, false);
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -253,7 +262,7 @@ pub(super) fn for_records(
 type ClientBuilder = rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>;
 
 fn client(checks_name: bool) -> io::Result<ClientBuilder> {
-    client_with(rustls::crypto::ring::default_provider(), checks_name)
+    client_with(crypto_provider(), checks_name)
 }
 
 pub(super) fn client_with(

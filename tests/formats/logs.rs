@@ -170,7 +170,7 @@ let mut entries = Vec::new();
                 done,
                 command,
             };
-            entries.push(postcard::to_allocvec(&request).unwrap());
+            entries.push(postcard::to_vec(&request).unwrap());
         }
     }
 
@@ -181,6 +181,6 @@ fn main() {
     let count = std::env::args().nth(1).unwrap().parse().unwrap();
     let logs: Vec<_> = (1..=count).map(log).collect();
     std::io::stdout()
-        .write_all(&postcard::to_allocvec(&logs).unwrap())
+        .write_all(&postcard::to_vec(&logs).unwrap())
         .unwrap();
 }

@@ -208,7 +208,7 @@ impl Driver {
                 if broken != last || !broken.fenced.is_empty() || clock::now() >= due {
                     let round = Round::run(&self.volumes, &broken, &tell);
                     let troubles = round.clone().unwrap_or_else(|error| vec![error.message]);
-                    *self.healed.lock() = Some(troubles).filter(|_| !broken.is_restoring);
+                    *self.healed.lock() = (!broken.is_restoring).then_some(troubles);
                     log(&mut logged, round.map(drop));
                     last = broken;
                     due = clock::now() + HEAL;

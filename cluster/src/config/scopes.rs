@@ -182,7 +182,7 @@ impl SnapshotScope {
     /// Whether the configuration can store it.
     #[must_use]
     pub fn fits(&self) -> bool {
-        postcard::to_allocvec(self).is_ok_and(|bytes| bytes.len() <= SCOPE_BYTES_MAX)
+        postcard::to_vec(self).is_ok_and(|bytes| bytes.len() <= SCOPE_BYTES_MAX)
     }
 }
 

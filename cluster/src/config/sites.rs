@@ -467,7 +467,7 @@ mod tests {
             sites: Sites::default(),
             ..own.clone()
         };
-        assert_eq!(postcard::to_stdvec(&own), postcard::to_stdvec(&plain));
+        assert_eq!(postcard::to_vec(&own), postcard::to_vec(&plain));
 
         let mut read = Config {
             filesystems: config.filesystems.clone(),

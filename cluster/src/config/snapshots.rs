@@ -747,8 +747,8 @@ mod tests {
                 has_gaps,
                 stopped_by: why.map(Into::into),
             };
-            let old = postcard::to_stdvec(&sentence).unwrap();
-            assert_eq!(postcard::to_stdvec(&failure).unwrap(), old);
+            let old = postcard::to_vec(&sentence).unwrap();
+            assert_eq!(postcard::to_vec(&failure).unwrap(), old);
             assert_eq!(postcard::from_bytes(&old), Ok(failure));
         }
     }

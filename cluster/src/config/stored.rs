@@ -5,8 +5,8 @@ use super::{
     Config, DiskHealth, DiskInfo, FsInfo, JoinTokenInfo, Level, MirrorInfo, NextIds, NodeInfo,
     ReplicaRecord, RestoreRecord, StoredScopes,
 };
-use crate::VecMap;
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
+use crate::{DecodeError, EncodeError, VecMap};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -38,7 +38,7 @@ const LAPSES: u32 = 44;
 const LIMIT_KINDS: u32 = 47;
 
 /// Decodes the next value, and advances `rest`.
-fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
+fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
     let (value, after) = postcard::take_from_bytes(rest)?;
     *rest = after;
     Ok(value)
@@ -50,94 +50,94 @@ impl Config {
     ///
     /// # Errors
     /// Those of `postcard`.
-    pub fn append_sections(&self, mut bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
+    pub fn append_sections(&self, mut bytes: Vec<u8>) -> Result<Vec<u8>, EncodeError> {
         if self.level >= Level::POOL {
-            bytes = postcard::to_extend(&(&self.pool, &self.returns), bytes)?;
+            postcard::to_extend(&(&self.pool, &self.returns), &mut bytes)?;
         }
         if self.level >= Level::SHRINKING {
-            bytes = postcard::to_extend(&self.drains, bytes)?;
+            postcard::to_extend(&self.drains, &mut bytes)?;
         }
 
         if self.level >= Level::SAFEGUARDS {
-            bytes = postcard::to_extend(&self.safeguards, bytes)?;
+            postcard::to_extend(&self.safeguards, &mut bytes)?;
         }
         if self.level >= Level::PLANNER {
             let mut tagged = self.tagged_sections()?;
             self.add_snapshot_sections(&mut tagged)?;
-            bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
+            postcard::to_extend(&(self.level, tagged), &mut bytes)?;
         }
 
         Ok(bytes)
     }
 
-    fn tagged_sections(&self) -> postcard::Result<VecMap<u32, Vec<u8>>> {
+    fn tagged_sections(&self) -> Result<VecMap<u32, Vec<u8>>, EncodeError> {
         let mut tagged = VecMap::from([
-            (LABELS, postcard::to_allocvec(&self.placement.labels)?),
-            (SPREADS, postcard::to_allocvec(&self.placement.spreads)?),
-            (MOVES, postcard::to_allocvec(&self.placement.moves)?),
+            (LABELS, postcard::to_vec(&self.placement.labels)?),
+            (SPREADS, postcard::to_vec(&self.placement.spreads)?),
+            (MOVES, postcard::to_vec(&self.placement.moves)?),
         ]);
         if self.level >= Level::REVISIONS {
-            tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
-            tagged.insert(RESERVES, postcard::to_allocvec(&self.pool.reserves)?);
+            tagged.insert(REVISIONS, postcard::to_vec(&self.revisions)?);
+            tagged.insert(RESERVES, postcard::to_vec(&self.pool.reserves)?);
         }
 
         if self.level >= Level::SNAPSHOTS {
-            tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
+            tagged.insert(SNAPSHOTS, postcard::to_vec(&self.snapshots)?);
         }
         if self.level >= Level::MACHINES {
-            tagged.insert(ROLLBACKS, postcard::to_allocvec(&self.rollbacks)?);
+            tagged.insert(ROLLBACKS, postcard::to_vec(&self.rollbacks)?);
         }
         if !self.reverts.is_empty() {
-            tagged.insert(REVERTS, postcard::to_allocvec(&self.reverts)?);
+            tagged.insert(REVERTS, postcard::to_vec(&self.reverts)?);
         }
         if !self.events.is_empty() {
-            tagged.insert(EVENTS, postcard::to_allocvec(&self.events)?);
+            tagged.insert(EVENTS, postcard::to_vec(&self.events)?);
         }
         if !self.unchecked_mirrors.is_empty() {
-            let mirrors = postcard::to_allocvec(&self.unchecked_mirrors)?;
+            let mirrors = postcard::to_vec(&self.unchecked_mirrors)?;
             tagged.insert(UNCHECKED_MIRRORS, mirrors);
         }
         if self.older_copies != super::OlderCopies::default() {
-            tagged.insert(OLDER_COPIES, postcard::to_allocvec(&self.older_copies)?);
+            tagged.insert(OLDER_COPIES, postcard::to_vec(&self.older_copies)?);
         }
         if !self.lost_blocks.is_empty() {
-            tagged.insert(LOST_BLOCKS, postcard::to_allocvec(&self.lost_blocks)?);
+            tagged.insert(LOST_BLOCKS, postcard::to_vec(&self.lost_blocks)?);
         }
         if self.stand_ins != super::StandIns::default() {
-            tagged.insert(STAND_INS, postcard::to_allocvec(&self.stand_ins)?);
+            tagged.insert(STAND_INS, postcard::to_vec(&self.stand_ins)?);
         }
         if self.background != super::Background::default() {
-            tagged.insert(BACKGROUND, postcard::to_allocvec(&self.background)?);
+            tagged.insert(BACKGROUND, postcard::to_vec(&self.background)?);
         }
         if !self.retention.is_empty() {
-            tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
+            tagged.insert(RETENTION, postcard::to_vec(&self.retention)?);
         }
         let restores = self.retention.iter().map(|(fs, own)| (fs, &own.restores));
         let restores = Vec::from_iter(restores.filter(|(_, own)| !own.is_empty()));
         if !restores.is_empty() {
-            tagged.insert(RESTORES, postcard::to_allocvec(&restores)?);
+            tagged.insert(RESTORES, postcard::to_vec(&restores)?);
         }
 
         if self.classes != super::Classes::default() {
-            tagged.insert(CLASSES, postcard::to_allocvec(&self.classes)?);
+            tagged.insert(CLASSES, postcard::to_vec(&self.classes)?);
         }
         if let Some(change) = &self.timing_change {
-            tagged.insert(TIMINGS, postcard::to_allocvec(change)?);
+            tagged.insert(TIMINGS, postcard::to_vec(change)?);
         }
         Ok(tagged)
     }
 
     /// Adds the fields that `Snapshots` has gained after its encoding was released.
-    fn add_snapshot_sections(&self, tagged: &mut VecMap<u32, Vec<u8>>) -> postcard::Result<()> {
+    fn add_snapshot_sections(&self, tagged: &mut VecMap<u32, Vec<u8>>) -> Result<(), EncodeError> {
         if self.level >= Level::HOLDS {
             let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
-            tagged.insert(SITES, postcard::to_allocvec(&sites)?);
+            tagged.insert(SITES, postcard::to_vec(&sites)?);
         }
 
         let tenancies = self.snapshots.iter().map(|(fs, own)| (fs, &own.tenancies));
         let tenancies = Vec::from_iter(tenancies.filter(|(_, own)| !own.is_empty()));
         if !tenancies.is_empty() {
-            tagged.insert(TENANCIES, postcard::to_allocvec(&tenancies)?);
+            tagged.insert(TENANCIES, postcard::to_vec(&tenancies)?);
         }
 
         let kinds = self
@@ -146,20 +146,20 @@ impl Config {
             .map(|(fs, own)| (fs, &own.limit_kinds));
         let kinds = Vec::from_iter(kinds.filter(|(_, own)| !own.is_empty()));
         if !kinds.is_empty() {
-            tagged.insert(LIMIT_KINDS, postcard::to_allocvec(&kinds)?);
+            tagged.insert(LIMIT_KINDS, postcard::to_vec(&kinds)?);
         }
 
         let mut replicas =
             Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, own.as_replica)));
         replicas.retain(|(_, record)| *record != ReplicaRecord::default());
         if !replicas.is_empty() {
-            tagged.insert(REPLICAS, postcard::to_allocvec(&replicas)?);
+            tagged.insert(REPLICAS, postcard::to_vec(&replicas)?);
         }
 
         let mut lapses = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.lapses)));
         lapses.retain(|(_, own)| **own != super::Lapses::default());
         if !lapses.is_empty() {
-            tagged.insert(LAPSES, postcard::to_allocvec(&lapses)?);
+            tagged.insert(LAPSES, postcard::to_vec(&lapses)?);
         }
 
         let places = self
@@ -168,7 +168,7 @@ impl Config {
             .map(|(fs, own)| (fs, &own.target_places));
         let places = Vec::from_iter(places.filter(|(_, own)| !own.is_empty()));
         if !places.is_empty() {
-            tagged.insert(TARGET_PLACES, postcard::to_allocvec(&places)?);
+            tagged.insert(TARGET_PLACES, postcard::to_vec(&places)?);
         }
 
         let scopes = self
@@ -177,7 +177,7 @@ impl Config {
             .map(|(fs, own)| (fs, StoredScopes::of(own)));
         let scopes = Vec::from_iter(scopes.filter(|(_, own)| *own != StoredScopes::default()));
         if !scopes.is_empty() {
-            tagged.insert(SCOPES, postcard::to_allocvec(&scopes)?);
+            tagged.insert(SCOPES, postcard::to_vec(&scopes)?);
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl Config {
     ///
     /// # Errors
     /// Those of `postcard`.
-    pub fn read_sections<'a>(&mut self, mut rest: &'a [u8]) -> postcard::Result<&'a [u8]> {
+    pub fn read_sections<'a>(&mut self, mut rest: &'a [u8]) -> Result<&'a [u8], DecodeError> {
         let rest = &mut rest;
         if !rest.is_empty() {
             (self.pool, self.returns) = next(rest)?;
@@ -213,7 +213,7 @@ impl Config {
         Ok(*rest)
     }
 
-    fn read_tagged(&mut self, tag: u32, section: &[u8]) -> postcard::Result<()> {
+    fn read_tagged(&mut self, tag: u32, section: &[u8]) -> Result<(), DecodeError> {
         match tag {
             LABELS => self.placement.labels = postcard::from_bytes(section)?,
             SPREADS => self.placement.spreads = postcard::from_bytes(section)?,
@@ -434,5 +434,5 @@ pub fn encode_2(c: &Config) -> Vec<u8> {
         tokens,
         &c.next,
     );
-    postcard::to_allocvec(&old).expect("a configuration is plain data")
+    postcard::to_vec(&old).expect("a configuration is plain data")
 }

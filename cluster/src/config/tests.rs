@@ -1012,7 +1012,7 @@ fn invariants_hold_under_random_commands() {
 /// The logs of existing clusters contain these numbers.
 #[test]
 fn commands_keep_their_numbers() {
-    let number = |command: Command| postcard::to_allocvec(&command).unwrap()[0];
+    let number = |command: Command| postcard::to_vec(&command).unwrap()[0];
     assert_eq!(
         number(Command::Init {
             cluster: [0; 16],

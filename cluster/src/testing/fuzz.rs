@@ -116,7 +116,7 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Prng) {
 
 /// Encodes a value with `postcard`.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("postcard encodes every message")
+    postcard::to_vec(value).expect("postcard encodes every message")
 }
 
 /// Decodes a value with `postcard`, and asserts that it survives a round trip.

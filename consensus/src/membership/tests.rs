@@ -695,8 +695,7 @@ fn heartbeats_cross_between_releases() {
         Layer::Fs,
         vec![(NodeId(3), Incarnation(1))],
     );
-    let Ok(Wire::Heartbeat(heartbeat)) = Wire::decode(&postcard::to_allocvec(&earlier).unwrap())
-    else {
+    let Ok(Wire::Heartbeat(heartbeat)) = Wire::decode(&postcard::to_vec(&earlier).unwrap()) else {
         panic!("no heartbeat")
     };
 
@@ -708,7 +707,7 @@ fn heartbeats_cross_between_releases() {
     let with_paths = (earlier, paths.clone());
     let heartbeat = Heartbeat { paths, ..heartbeat };
     assert_eq!(
-        Wire::decode(&postcard::to_allocvec(&with_paths).unwrap()),
+        Wire::decode(&postcard::to_vec(&with_paths).unwrap()),
         Ok(Wire::Heartbeat(heartbeat.clone()))
     );
 
@@ -727,7 +726,7 @@ fn heartbeats_cross_between_releases() {
         roles,
         ..heartbeat
     });
-    let bytes = postcard::to_allocvec(&wire).unwrap();
+    let bytes = postcard::to_vec(&wire).unwrap();
     assert_eq!(postcard::from_bytes(&bytes), Ok(with_paths.0.clone()));
     assert_eq!(
         (postcard::from_bytes(&bytes), Wire::decode(&bytes)),
@@ -747,7 +746,7 @@ fn grants_cross_between_releases() {
         Epoch(3),
         Layer::Fs,
     );
-    let Ok(Wire::Grant(grant)) = Wire::decode(&postcard::to_allocvec(&earlier).unwrap()) else {
+    let Ok(Wire::Grant(grant)) = Wire::decode(&postcard::to_vec(&earlier).unwrap()) else {
         panic!("no grant")
     };
 
@@ -760,7 +759,7 @@ fn grants_cross_between_releases() {
         }],
         ..grant
     });
-    let bytes = postcard::to_allocvec(&wire).unwrap();
+    let bytes = postcard::to_vec(&wire).unwrap();
     assert_eq!(
         (postcard::from_bytes(&bytes), Wire::decode(&bytes)),
         (Ok(earlier), Ok(wire))

@@ -129,7 +129,7 @@ impl RaftCore {
             _ => None,
         };
 
-        let bytes = postcard::to_allocvec(&stamp).expect("a stamp is plain data");
+        let bytes = postcard::to_vec(&stamp).expect("a stamp is plain data");
         let fields = message.mut_unknown_fields();
         fields.add_length_delimited(STAMP_FIELD, bytes);
     }

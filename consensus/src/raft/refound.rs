@@ -128,7 +128,7 @@ fn machine(saved: &Saved) -> Result<Machine, RaftError> {
         let before = machine.config.epoch;
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
             let request: Request =
-                postcard::from_bytes(&entry.data).map_err(|e| RaftError(e.to_string()))?;
+                postcard::from_bytes(&entry.data).map_err(RaftError::undecodable)?;
             machine.apply(&request);
         }
         // Another leader may have replaced the later entries, which is no fork.

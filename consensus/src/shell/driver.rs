@@ -502,7 +502,7 @@ impl Shared {
         if self.silent.load(Ordering::Acquire) {
             return;
         }
-        match postcard::to_allocvec(message) {
+        match postcard::to_vec(message) {
             Ok(head) => self.transport.send(to, channel, Message::new(head)),
             Err(e) => tracing::error!(peer = %to, "cannot encode a message: {e}"),
         }
@@ -728,7 +728,7 @@ struct Incoming {
     shared: Weak<Shared>,
 }
 
-fn well_formed<T>(from: Peer, decoded: postcard::Result<T>) -> Option<T> {
+fn well_formed<T>(from: Peer, decoded: Result<T, cluster::DecodeError>) -> Option<T> {
     decoded
         .inspect_err(|e| tracing::warn!(peer = %from.node, "a peer sent a malformed message: {e}"))
         .ok()

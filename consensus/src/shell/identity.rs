@@ -44,7 +44,7 @@ pub enum IdentityError {
 /// Random bytes from the operating system.
 pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut bytes = [0; N];
-    rustls::crypto::ring::default_provider()
+    network::crypto_provider()
         .secure_random
         .fill(&mut bytes)
         .map_err(|_| IdentityError::Random)?;
@@ -259,7 +259,7 @@ impl JoinToken {
 
     /// Encodes the token as a string.
     pub fn print(&self) -> String {
-        let mut bytes = postcard::to_allocvec(self).expect("a token is plain data");
+        let mut bytes = postcard::to_vec(self).expect("a token is plain data");
         let check = blake3::hash(&bytes);
         bytes.extend_from_slice(&check.as_bytes()[..TOKEN_CHECK_BYTES]);
         format!("{TOKEN_PREFIX}{}", base64url(&bytes))

@@ -9,7 +9,7 @@
 
 use super::redb_store::META;
 use redb::backends::InMemoryBackend;
-use redb::{Database, ReadableDatabase, StorageBackend};
+use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend};
 use std::cell::Cell;
 use std::io;
 use std::path::Path;

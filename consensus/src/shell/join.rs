@@ -80,7 +80,9 @@ pub(crate) struct Request {
 impl Request {
     /// Decodes a request, and the level and the claim after it. Older members ignore the bytes
     /// that they do not know.
-    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<(Request, Level, Option<Succession>)> {
+    pub(crate) fn decode(
+        bytes: &[u8],
+    ) -> Result<(Request, Level, Option<Succession>), cluster::DecodeError> {
         let (request, rest) = postcard::take_from_bytes(bytes)?;
         if rest.is_empty() {
             return Ok((request, Level::FIRST, None));
@@ -177,7 +179,8 @@ impl JoinServer {
 
         read.map_err(|_| "no proof arrived")?
             .map_err(|e| e.to_string())?;
-        let proof: Proof = postcard::from_bytes(&proof).map_err(|e| e.to_string())?;
+        let proof: Proof =
+            postcard::from_bytes(&proof).map_err(|e| cluster::undecodable(e).to_string())?;
         let token = proof
             .token(&shared_value(connection)?)
             .filter(|token| is_valid(&cluster, token, self.date_s()));
@@ -205,7 +208,7 @@ impl JoinServer {
             Answer::Refused(why.into())
         };
 
-        let bytes = postcard::to_allocvec(&answer).map_err(|e| e.to_string())?;
+        let bytes = postcard::to_vec(&answer).map_err(|e| e.to_string())?;
         send.write_all(&bytes).await.map_err(|e| e.to_string())?;
         send.finish().map_err(|e| e.to_string())?;
 
@@ -516,10 +519,7 @@ async fn ask(
     let proof = token
         .prove(&shared_value(&connection)?)
         .map_err(|e| text(&e))?;
-    for bytes in [
-        postcard::to_allocvec(&proof),
-        postcard::to_allocvec(request),
-    ] {
+    for bytes in [postcard::to_vec(&proof), postcard::to_vec(request)] {
         send.write_all(&bytes.map_err(|e| text(&e))?)
             .await
             .map_err(|e| text(&e))?;
@@ -532,7 +532,7 @@ async fn ask(
         .map_err(|e| text(&e))?;
     connection.close(0u32.into(), b"");
     let _ = tokio::time::timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
-    postcard::from_bytes(&bytes).map_err(|e| text(&e))
+    postcard::from_bytes(&bytes).map_err(|e| text(&cluster::undecodable(e)))
 }
 
 #[cfg(test)]
@@ -553,7 +553,7 @@ mod tests {
     /// Version 0.1.0 decodes a request in this way.
     #[test]
     fn old_members_ignore_the_level() {
-        let bytes = postcard::to_allocvec(&(request(2), Level::OWN)).unwrap();
+        let bytes = postcard::to_vec(&(request(2), Level::OWN)).unwrap();
         assert_eq!(
             postcard::from_bytes::<Request>(&bytes).unwrap().addr,
             request(2).addr

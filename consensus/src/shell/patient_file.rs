@@ -13,10 +13,11 @@ use cluster::watch;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use parking_lot::Mutex;
-use redb::StorageBackend;
 use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
 use std::fs::File;
 use std::io;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -93,7 +94,7 @@ impl std::fmt::Debug for PatientFile {
 impl PatientFile {
     pub(super) fn new(file: File, patience: Arc<Patience>) -> Result<Self, redb::DatabaseError> {
         let space = file.try_clone()?;
-        let file = FileBackend::new(file)?;
+        let file = FileBackend::new(file);
         Ok(PatientFile {
             len: AtomicU64::new(file.len()?),
             file,
@@ -124,15 +125,15 @@ impl PatientFile {
 }
 
 impl StorageBackend for PatientFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.len.load(Ordering::Acquire))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let old_len = self.len.load(Ordering::Acquire);
         let file_len = self.file.len()?;
 
@@ -143,14 +144,14 @@ impl StorageBackend for PatientFile {
         }
 
         if len > file_len {
-            self.patience.repeat(|| self.file.set_len(len))?;
+            self.patience.repeat(|| Ok(self.file.set_len(len)?))?;
             self.lacks_reserve.store(true, Ordering::Release);
         }
         self.len.store(len, Ordering::Release);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.fill_reserve();
 
         let mut unflushed = self.unflushed.lock();
@@ -164,19 +165,50 @@ impl StorageBackend for PatientFile {
             self.file.sync_data()?;
             unflushed.cover(last);
             Ok(())
-        })
+        })?;
+        Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.patience.repeat(|| self.file.write(offset, data))?;
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        self.patience
+            .repeat(|| Ok(self.file.write(offset, data)?))?;
         self.unflushed
             .lock()
             .push(offset, vec![Bytes::copy_from_slice(data)]);
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
+    }
+
+    // Without these methods, `redb` would let a second process open the file.
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.file.try_lock_range(start, end)
+    }
+
+    fn try_lock_shared_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> Result<bool, BackendError> {
+        self.file.try_lock_shared_range(start, end)
+    }
+
+    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.file.lock_range(start, end)
+    }
+
+    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.file.lock_shared_range(start, end)
+    }
+
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.file.unlock_range(start, end)
+    }
+
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.file.query_lock_range(start, end)
     }
 }
 

@@ -43,11 +43,11 @@ fn failed(e: impl std::fmt::Display) -> StoreError {
 }
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, StoreError> {
-    postcard::to_allocvec(value).map_err(failed)
+    postcard::to_vec(value).map_err(failed)
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
-    postcard::from_bytes(bytes).map_err(failed)
+    postcard::from_bytes(bytes).map_err(|error| failed(cluster::undecodable(error)))
 }
 
 impl RedbStore {

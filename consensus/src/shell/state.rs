@@ -179,7 +179,7 @@ impl NewState {
     /// Writes the identity. From now on the directory holds a node.
     pub(super) fn finish(self, identity: &Identity) -> Result<(), StateError> {
         let path = self.dir.join("identity");
-        let body = postcard::to_allocvec(&(identity, &identity.members))
+        let body = postcard::to_vec(&(identity, &identity.members))
             .map_err(|e| io(&path)(std::io::Error::other(e)))?;
         let bytes = seal(&body);
         linux::files::replace(&path, &bytes, 0o600).map_err(io(&path))

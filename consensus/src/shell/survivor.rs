@@ -111,9 +111,8 @@ impl Survivor {
 
             transport.register(Channel::Raft, heard.clone());
             transport.configure(incarnation, &MemberList::from(&self.config));
-            let inquiry = Message::new(
-                postcard::to_allocvec(&RaftWire::Inquiry).map_err(std::io::Error::other)?,
-            );
+            let inquiry =
+                Message::new(postcard::to_vec(&RaftWire::Inquiry).map_err(std::io::Error::other)?);
             for _ in 0..INQUIRIES {
                 let silent: Vec<&NodeId> = nodes
                     .iter()

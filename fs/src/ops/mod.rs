@@ -674,7 +674,7 @@ impl FileSystem {
         let update = |last: u64| Some(now.max(last + 1));
         match self
             .generation
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, update)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, update)
         {
             Ok(last) | Err(last) => now.max(last + 1),
         }

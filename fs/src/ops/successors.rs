@@ -45,7 +45,7 @@ use crate::store::inode::{Ino, Inode, Parent};
 use crate::store::transaction::Transaction;
 use cluster::BlockNo;
 use sld::{After, DiskError, FlushTarget};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use table::{Awaited, Change, Original, Rank, SMALL_BYTES, Successor, Taken};
 
 /// How an inode has got a name.
@@ -194,7 +194,7 @@ impl FileSystem {
         };
         let change = Change {
             mirror: inode.ino.block().mirror,
-            originals: smallvec![original],
+            originals: [original].into(),
             follows_links: false,
         };
         self.wait_for_successors(tx, change, means).await?;

@@ -211,11 +211,11 @@ pub(crate) struct Work<'a> {
     pub(crate) tx: Transaction<'a>,
     pub(crate) inodes: VecMap<Ino, Inode>,
     /// The tokens of all calls of `want`, for the next attempt.
-    wanted: SmallVec<[Want; 2]>,
+    wanted: SmallVec<Want, 2>,
     /// The tokens that `want_ancestor` has lacked.
     ancestors: Vec<Want>,
     /// The blocks of all calls of `rely_on`.
-    relied_on: SmallVec<[BlockNo; 4]>,
+    relied_on: SmallVec<BlockNo, 4>,
     /// Whether the transaction changes an entry of a directory.
     changes_names: bool,
     /// A file that the operation must not free, because a kernel may hold it.
@@ -584,7 +584,7 @@ impl<'a> Work<'a> {
         counter: u64,
         after: &[After],
     ) -> Result<WriteId> {
-        let mut edges = SmallVec::<[After; 8]>::from_slice(after);
+        let mut edges = SmallVec::<After, 8>::from(after);
         edges.extend(self.after_relied_on());
 
         let inode = self.inodes.get_mut(&dir).ok_or(FsError::Stale)?;

@@ -219,7 +219,7 @@ impl<'a> QuotaFile<'a> {
         if *value == T::default() {
             btree::remove(&mut self.work.tx, &mut self.inode, key, &[]).await?;
         } else {
-            let value = postcard::to_stdvec(value).map_err(|_| FsError::TooBig)?;
+            let value = postcard::to_vec(value).map_err(|_| FsError::TooBig)?;
             btree::insert(&mut self.work.tx, &mut self.inode, key, &value, 0, &[]).await?;
         }
         self.inode.write(&mut self.work.tx, &[]);

@@ -67,7 +67,7 @@ pub struct Call {
     /// The mount that has got the request.
     pub mount: Option<MountId>,
     /// A request names at most three inodes.
-    expected: Mutex<SmallVec<[(Ino, u64); 3]>>,
+    expected: Mutex<SmallVec<(Ino, u64), 3>>,
     author: OnceLock<Box<dyn Author>>,
     program: OnceLock<ProgramId>,
     kernel: OnceLock<Arc<dyn Kernel>>,

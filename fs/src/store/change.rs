@@ -161,8 +161,8 @@ impl Change {
             Change::Modify { .. } => Repeats::Merge,
             _ => Repeats::Stay,
         };
-        let buffer = SmallVec::<[u8; USUAL_BYTES]>::new();
-        let bytes = postcard::to_extend(self, buffer).expect("a record is plain data");
+        let mut bytes = SmallVec::<u8, USUAL_BYTES>::new();
+        postcard::to_extend(self, &mut bytes).expect("a record is plain data");
         feed.append(origin, repeats, Bytes::copy_from_slice(&bytes));
     }
 

@@ -81,11 +81,11 @@ impl NameHash {
             v[2] = v[2].rotate_left(32);
         };
 
-        let words = data.chunks_exact(8);
+        let (words, rest) = data.as_chunks::<8>();
         let mut last = [0; 8];
-        last[..words.remainder().len()].copy_from_slice(words.remainder());
+        last[..rest.len()].copy_from_slice(rest);
         last[7] = data.len() as u8;
-        for word in words.chain([&last[..]]).map(|word| get_u64(word, 0)) {
+        for word in words.iter().chain([&last]).map(|word| get_u64(word, 0)) {
             v[3] ^= word;
             round(&mut v);
             round(&mut v);

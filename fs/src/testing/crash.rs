@@ -120,14 +120,9 @@ impl Graph {
         );
 
         // Add most versions up to some point, like a write-behind that has come that far.
-        for version in 0..limit as usize {
-            if next() % 8 != 0
-                && self.versions[version]
-                    .before
-                    .iter()
-                    .all(|b| set.contains(b))
-            {
-                set.insert(version);
+        for (number, version) in self.versions[..limit as usize].iter().enumerate() {
+            if next() % 8 != 0 && version.before.iter().all(|b| set.contains(b)) {
+                set.insert(number);
             }
         }
 

@@ -139,7 +139,7 @@ impl Disk for CutOff {
             self.reads.0.store(0, Ordering::Relaxed);
             match self
                 .times
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |times| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |times| {
                     times.checked_sub(1)
                 }) {
                 Ok(_) => Err(DiskError::Lost),

@@ -206,7 +206,7 @@ impl Encoder {
 
     /// Adds a record or a step. Returns false if it is too large.
     pub fn add(&mut self, record: &impl Serialize) -> bool {
-        let Some(encoded) = postcard::to_stdvec(record)
+        let Some(encoded) = postcard::to_vec(record)
             .ok()
             .filter(|bytes| bytes.len() <= RECORD_BYTES_MAX)
         else {

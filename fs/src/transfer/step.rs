@@ -207,7 +207,7 @@ pub(super) fn sum(bytes: &[u8]) -> Checksum {
 
 /// The checksum of a value.
 pub(super) fn sum_of(value: &impl Serialize) -> Checksum {
-    let encoded = postcard::to_stdvec(value).expect("postcard encodes each part of a stream");
+    let encoded = postcard::to_vec(value).expect("postcard encodes each part of a stream");
     sum(&encoded)
 }
 

@@ -86,6 +86,6 @@ impl Socket {
         if length == 0 {
             return Err(io::Error::new(ErrorKind::UnexpectedEof, "it has ended"));
         }
-        postcard::from_bytes(&buffer[..length]).map_err(io::Error::other)
+        postcard::from_bytes(&buffer[..length]).map_err(cluster::undecodable)
     }
 }

@@ -46,7 +46,7 @@ impl Trials {
     /// Records whether the kernel has found a missing name.
     pub(crate) fn note(&self, has_found: bool) {
         let next = |proofs: u8| (proofs < PROOFS).then(|| if has_found { proofs + 1 } else { 0 });
-        let _ = self.proofs.fetch_update(Relaxed, Relaxed, next);
+        let _ = self.proofs.try_update(Relaxed, Relaxed, next);
     }
 }
 

@@ -134,7 +134,7 @@ impl Directory {
 pub(crate) struct Names {
     directories: HashMap<u64, Directory>,
     /// The directories and names that lead to each inode.
-    places: HashMap<u64, SmallVec<[(u64, Name); 1]>>,
+    places: HashMap<u64, SmallVec<(u64, Name), 1>>,
     last: Event,
     mount_state: Arc<MountState>,
 }
@@ -344,7 +344,7 @@ impl Names {
             .into_iter()
             .flat_map(|within| within.records.keys());
         let below = below.map(|name| (node, name.clone()));
-        let all: SmallVec<[_; 2]> = below
+        let all: SmallVec<_, 2> = below
             .chain(self.places.get(&node).into_iter().flatten().cloned())
             .collect();
         for (directory, name) in all {

@@ -110,7 +110,7 @@ impl Quiescer {
     fn try_enter(&self, barriers: u64, is_ours: impl Fn() -> bool) -> Option<Pass<'_>> {
         let may_pass = |state| state & SHUT == 0 && (state & barriers == 0 || is_ours());
         self.state
-            .fetch_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1))
+            .try_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1))
             .ok()
             .map(|_| Pass(self))
     }

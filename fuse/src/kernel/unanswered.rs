@@ -8,7 +8,8 @@
 //!
 //! Excludes: which requests are left (`quiescer`), and how the successor reads them (`resume`).
 
-use fuser::{FileHandle, INodeNo, LockOwner, Request, RequestId};
+use fuser::{FileHandle, INodeNo, LockOwner, LockType, Request, RequestId};
+use nix::libc;
 use serde::{Deserialize, Serialize};
 use sld::locks::{LockRange, LockSpace};
 
@@ -95,9 +96,14 @@ impl Unanswered {
         request: &Request,
         (node, handle): (INodeNo, FileHandle),
         (owner, pid): (LockOwner, u32),
-        (space, range, typ): (LockSpace, LockRange, i32),
+        (space, range, typ): (LockSpace, LockRange, LockType),
         waits: bool,
     ) -> Unanswered {
+        let typ = match typ {
+            LockType::Read => libc::F_RDLCK,
+            LockType::Write => libc::F_WRLCK,
+            LockType::Unlock => libc::F_UNLCK,
+        };
         let flags = u32::from(space == LockSpace::Flock);
         let arguments = [
             handle.0,

@@ -27,7 +27,7 @@ pub(crate) struct Call {
     ino: Ino,
     source: Source,
     /// The caller, or the mappers. There is at least one.
-    actors: SmallVec<[Arc<Actor>; 1]>,
+    actors: SmallVec<Arc<Actor>, 1>,
     /// The file whose present contents the call takes away, with its generation.
     outdates: Mutex<Option<(Ino, u64)>>,
     /// `LossGuard::calm_since` when the call arrived.
@@ -108,7 +108,7 @@ impl Author for Call {
     }
 
     fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
-        let mut others: SmallVec<_> = super::inodes(objects)
+        let mut others: SmallVec<_, _> = super::inodes(objects)
             .filter(|ino| *ino != self.ino)
             .collect();
         others.sort_unstable();
@@ -162,7 +162,7 @@ impl LossGuard {
         generation: Option<u64>,
     ) -> Result<Call, FsError> {
         let calm = self.calm_since();
-        let threads: SmallVec<[Thread; 1]> = match source {
+        let threads: SmallVec<Thread, 1> = match source {
             Source::Thread(thread) | Source::Synchronous(thread) => [thread].into(),
             Source::Mappings => self
                 .mappers
@@ -172,7 +172,7 @@ impl LossGuard {
                 .collect(),
         };
 
-        let mut actors: SmallVec<[Arc<Actor>; 1]> = SmallVec::new();
+        let mut actors: SmallVec<Arc<Actor>, 1> = SmallVec::new();
         for thread in threads {
             actors.push(self.actor(thread).await);
         }

@@ -398,7 +398,7 @@ impl LossGuard {
     /// Counts a round in which this node can write. Returns whether the mount was still wary.
     fn count_down_wary_rounds(&self) -> bool {
         let one_less = |rounds: u32| rounds.checked_sub(1);
-        self.wary.fetch_update(SeqCst, SeqCst, one_less).is_ok()
+        self.wary.try_update(SeqCst, SeqCst, one_less).is_ok()
     }
 
     fn forget_exited_mappers(&self) {
@@ -422,7 +422,7 @@ impl LossGuard {
     /// Keeps the tables short. Never returns. `stuck`: how long this node has been unable to write.
     pub(super) async fn tend(self: Arc<Self>, disk: Arc<dyn Disk>, stuck: Lifetime) {
         let mut survey: Option<tokio::task::JoinHandle<()>> = None;
-        for round in 1.. {
+        for round in 1..u64::MAX {
             tokio::time::sleep(TEND).await;
             self.confirm(&*disk);
             if stuck().is_zero() {

@@ -28,7 +28,7 @@ pub(super) struct Change {
     /// The file, or the directory that gets or loses the name. The call is durable when this is.
     pub(super) ino: Ino,
     /// The other inodes that it has changed. Their `fsync` makes it durable as well.
-    pub(super) others: SmallVec<[Ino; 2]>,
+    pub(super) others: SmallVec<Ino, 2>,
     /// The session that has got the call's result before it was durable.
     pub(super) author: Option<SessionId>,
     pub(super) seen: Option<Seen>,
@@ -140,7 +140,7 @@ impl Pending {
         for other in &change.others {
             self.by_others.remove(&(*other, change.clone()));
         }
-        for fact in SmallVec::<[Fact; 6]>::from_iter(change.facts())
+        for fact in SmallVec::<Fact, 6>::from_iter(change.facts())
             .into_iter()
             .rev()
         {

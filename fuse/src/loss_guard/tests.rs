@@ -626,7 +626,7 @@ async fn a_survivor_keeps_an_unchanged_file() {
             loss_guard.stamp(FILE, time(seconds));
         }
 
-        let _survivor = Some(survivor).filter(|_| survives);
+        let _survivor = survives.then_some(survivor);
         drop(killed);
         assert_eq!(
             loss_guard.are_pages_spared(FILE),

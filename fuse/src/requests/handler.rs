@@ -1,11 +1,11 @@
 //! The handler of a mount's requests. Each topic's file adds its own methods.
 
 use super::context::Context;
-use super::translate::errno;
+use super::translate::{errno, permissions};
 use crate::caller::{Rights, Thread};
 use crate::mount_state::Greeting;
 use fs::{Caller, FsError};
-use fuser::{Owner, ReplyEmpty, ReplyWrite, Request};
+use fuser::{Mode, Owner, ReplyEmpty, ReplyWrite, Request};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -19,12 +19,12 @@ pub(crate) struct Fuse {
 }
 
 /// The caller that creates an inode.
-pub(super) fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
+pub(super) fn maker(owner: Owner, pid: u32, umask: Mode) -> Caller {
     Caller {
         uid: owner.uid,
         gid: owner.gid,
         pid,
-        umask,
+        umask: permissions(umask),
     }
 }
 
@@ -36,7 +36,7 @@ pub(super) fn empty(result: Result<(), FsError>, reply: ReplyEmpty) {
     }
 }
 
-/// Answers a write or a copy with its number of bytes.
+/// Answers a write with its number of bytes.
 pub(super) fn written(result: Result<u64, FsError>, reply: ReplyWrite) {
     match result {
         Ok(count) => reply.written(u32::try_from(count).unwrap_or(u32::MAX)),

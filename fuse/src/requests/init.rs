@@ -33,6 +33,10 @@ impl Fuse {
             io::Error::new(io::ErrorKind::Unsupported, text)
         })?;
 
+        // This would change the layout of SETXATTR. A daemon that inherits a session could not tell
+        // whether the first one has asked for it.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
+
         let maps_direct = config
             .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
             .is_ok();

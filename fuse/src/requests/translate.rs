@@ -4,7 +4,7 @@ use super::hidden_root::HiddenRoot;
 use cluster::BLOCK_SIZE;
 use fs::ops::data::{Allocate, Seek};
 use fs::{Attributes, FileKind, FsError, Ino, NewNode, SetTime, Time};
-use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
+use fuser::{Errno, FallocateFlags, FileAttr, FileType, INodeNo, Mode, TimeOrNow, Whence};
 use nix::libc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -138,18 +138,17 @@ impl Identity {
     }
 }
 
-/// The start and the goal of an LSEEK.
-pub(crate) fn seek(offset: i64, whence: i32) -> Result<(u64, Seek), FsError> {
-    let what = match whence {
-        libc::SEEK_DATA => Seek::Data,
-        libc::SEEK_HOLE => Seek::Hole,
-        _ => {
-            return Err(FsError::Invalid(
-                "the kernel seeks to other places by itself",
-            ));
-        }
-    };
-    Ok((u64::try_from(offset).map_err(|_| FsError::NoAddress)?, what))
+/// The goal of an LSEEK.
+pub(crate) fn seek(whence: Whence) -> Seek {
+    match whence {
+        Whence::Data => Seek::Data,
+        Whence::Hole => Seek::Hole,
+    }
+}
+
+/// The permission bits of a mode or a umask.
+pub(crate) fn permissions(mode: Mode) -> u32 {
+    mode.bits().into()
 }
 
 /// The error number for the kernel. Damage and errors of the disk are logged.
@@ -219,16 +218,16 @@ pub(crate) fn kind(kind: FileKind) -> FileType {
     }
 }
 
-/// The new inode that MKNOD asks for; `None` for directories and invalid types.
-pub(crate) fn new_node(mode: u32, rdev: u32) -> Option<NewNode<'static>> {
+/// The new inode that MKNOD asks for; `None` for directories and symbolic links.
+pub(crate) fn new_node(kind: FileType, rdev: u32) -> Option<NewNode<'static>> {
     let special = |kind| Some(NewNode::Special { kind, rdev });
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Some(NewNode::File),
-        libc::S_IFIFO => special(FileKind::Fifo),
-        libc::S_IFCHR => special(FileKind::CharDevice),
-        libc::S_IFBLK => special(FileKind::BlockDevice),
-        libc::S_IFSOCK => special(FileKind::Socket),
-        _ => None,
+    match kind {
+        FileType::RegularFile => Some(NewNode::File),
+        FileType::NamedPipe => special(FileKind::Fifo),
+        FileType::CharDevice => special(FileKind::CharDevice),
+        FileType::BlockDevice => special(FileKind::BlockDevice),
+        FileType::Socket => special(FileKind::Socket),
+        FileType::Directory | FileType::Symlink => None,
     }
 }
 
@@ -279,13 +278,12 @@ fn whole_pages(offset: u64, length: u64, page: u64) -> u64 {
 
 /// The operation behind a mode of `fallocate`, and whether the file keeps its size; `None` for
 /// unsupported modes.
-pub(crate) fn allocation(mode: i32) -> Option<(Allocate, bool)> {
-    use libc::{FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE};
-    let keep = mode & FALLOC_FL_KEEP_SIZE != 0;
-    match mode & !FALLOC_FL_KEEP_SIZE {
-        0 => Some((Allocate::Reserve, keep)),
-        FALLOC_FL_PUNCH_HOLE if keep => Some((Allocate::Punch, true)),
-        FALLOC_FL_ZERO_RANGE => Some((Allocate::Zero, keep)),
+pub(crate) fn allocation(mode: FallocateFlags) -> Option<(Allocate, bool)> {
+    let keep = mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE);
+    match mode - FallocateFlags::FALLOC_FL_KEEP_SIZE {
+        rest if rest.is_empty() => Some((Allocate::Reserve, keep)),
+        FallocateFlags::FALLOC_FL_PUNCH_HOLE if keep => Some((Allocate::Punch, true)),
+        FallocateFlags::FALLOC_FL_ZERO_RANGE => Some((Allocate::Zero, keep)),
         _ => None,
     }
 }

@@ -11,17 +11,17 @@ use crate::event_state::echoes::Sender;
 use crate::requests::counting::Effort;
 use crate::requests::handler::Fuse;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo,
-    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
-    StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem,
+    INodeNo, IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx,
+    ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, SetAttr, StatxMask, Whence,
+    WriteFlags, XattrFlags,
 };
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::SystemTime;
 
 /// A mount as `fuser` sees it.
 pub(crate) struct Router(pub(crate) Fuse);
@@ -77,10 +77,10 @@ macro_rules! route {
 
 impl Fuse {
     /// A program can always release a lock.
-    fn refusal_of_lock(&self, ino: INodeNo, handle: FileHandle, typ: i32) -> Option<Errno> {
+    fn refusal_of_lock(&self, ino: INodeNo, handle: FileHandle, kind: LockType) -> Option<Errno> {
         self.context
             .refusal_through(ino, handle)
-            .filter(|_| typ != nix::libc::F_UNLCK)
+            .filter(|_| kind != LockType::Unlock)
     }
 
     /// The thread of the echoes proves its id with such a request.
@@ -119,10 +119,10 @@ impl Filesystem for Router {
             unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle))
             echo(getattr, ino);
         statx(
-            ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx
+            ino: INodeNo, handle: Option<FileHandle>, mask: StatxMask, reply: ReplyStatx
         ) unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle));
         readlink(ino: INodeNo, reply: ReplyData);
-        lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek)
+        lseek(ino: INodeNo, handle: FileHandle, at: u64, whence: Whence, reply: ReplyLseek)
             unless(fuse.context.refusal_through(ino, handle));
         readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory);
         getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr)
@@ -178,44 +178,45 @@ impl Filesystem for Router {
             for ino => reply.ok();
         syncfs(ino: INodeNo, reply: ReplyEmpty) for ino => reply.ok();
         getlk(
-            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32,
-            pid: u32, reply: ReplyLock
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, kind: LockType,
+            reply: ReplyLock
         ) unless(fuse.context.refusal_through(ino, handle))
-            for ino => reply.locked(0, 0, nix::libc::F_UNLCK, 0);
+            for ino => reply.locked(0, 0, LockType::Unlock, 0);
         setlk(
-            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32,
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, kind: LockType,
             pid: u32, sleep: bool, reply: ReplyEmpty
-        ) unless(fuse.refusal_of_lock(ino, handle, typ)) for ino => reply.ok();
+        ) unless(fuse.refusal_of_lock(ino, handle, kind)) for ino => reply.ok();
         flock(
-            ino: INodeNo, handle: FileHandle, owner: LockOwner, typ: i32, pid: u32, sleep: bool,
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, kind: LockType, pid: u32, sleep: bool,
             reply: ReplyEmpty
-        ) unless(fuse.refusal_of_lock(ino, handle, typ)) for ino => reply.ok();
+        ) unless(fuse.refusal_of_lock(ino, handle, kind)) for ino => reply.ok();
     }
 
     // These requests change something.
     route! { fuse, request, reply:
         setattr(
-            ino: INodeNo, mode: Option<u32>, uid: Option<u32>, gid: Option<u32>, size: Option<u64>,
-            atime: Option<TimeOrNow>, mtime: Option<TimeOrNow>, ctime: Option<SystemTime>,
-            handle: Option<FileHandle>, crtime: Option<SystemTime>, chgtime: Option<SystemTime>,
-            bkuptime: Option<SystemTime>, flags: Option<BsdFileFlags>, kill: bool, reply: ReplyAttr
+            ino: INodeNo, changes: SetAttr, handle: Option<FileHandle>, kill: bool, reply: ReplyAttr
         ) unless(fuse.context.refusal_through(ino, handle))
             echo(setattr, ino) for ino => reply.error(Errno::EROFS);
         mknod(
-            dir: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, owner: Owner,
-            reply: ReplyEntry
+            dir: INodeNo, name: &OsStr, kind: FileType, mode: Mode, umask: Mode, rdev: u32,
+            owner: Owner, labels: &[SecurityContext<'_>], reply: ReplyEntry
         ) echo(make) for dir => reply.error(Errno::EROFS);
-        mkdir(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, owner: Owner, reply: ReplyEntry)
-            echo(make) for dir => reply.error(Errno::EROFS);
-        symlink(dir: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry)
-            for dir => reply.error(Errno::EROFS);
+        mkdir(
+            dir: INodeNo, name: &OsStr, mode: Mode, umask: Mode, owner: Owner,
+            labels: &[SecurityContext<'_>], reply: ReplyEntry
+        ) echo(make) for dir => reply.error(Errno::EROFS);
+        symlink(
+            dir: INodeNo, name: &OsStr, target: &Path, owner: Owner, labels: &[SecurityContext<'_>],
+            reply: ReplyEntry
+        ) for dir => reply.error(Errno::EROFS);
         create(
-            dir: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner,
-            reply: ReplyCreate
+            dir: INodeNo, name: &OsStr, mode: Mode, umask: Mode, flags: OpenFlags, kill: bool,
+            owner: Owner, labels: &[SecurityContext<'_>], reply: ReplyCreate
         ) for dir => reply.error(Errno::EROFS);
         tmpfile(
-            dir: INodeNo, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner,
-            reply: ReplyCreate
+            dir: INodeNo, mode: Mode, umask: Mode, flags: OpenFlags, kill: bool, owner: Owner,
+            labels: &[SecurityContext<'_>], reply: ReplyCreate
         ) for dir => reply.error(Errno::EROFS);
         link(ino: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry)
             for ino, dir => reply.error(Errno::EROFS);
@@ -228,7 +229,8 @@ impl Filesystem for Router {
             owner: Option<Owner>, reply: ReplyEmpty
         ) echo(rename) for from, to => reply.error(Errno::EROFS);
         setxattr(
-            ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, position: u32, reply: ReplyEmpty
+            ino: INodeNo, name: &OsStr, value: &[u8], flags: XattrFlags, position: u32,
+            kill: bool, reply: ReplyEmpty
         ) for ino => reply.error(Errno::EROFS);
         removexattr(ino: INodeNo, name: &OsStr, reply: ReplyEmpty)
             echo(agree) for ino => reply.error(Errno::EROFS);
@@ -238,12 +240,13 @@ impl Filesystem for Router {
         ) by(handle) unless(fuse.refusal_of_write(ino, handle, how))
             for ino => reply.error(Errno::EROFS);
         fallocate(
-            ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: i32, reply: ReplyEmpty
+            ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: FallocateFlags,
+            reply: ReplyEmpty
         ) unless(fuse.context.refusal_through(ino, handle)) for ino => reply.error(Errno::EROFS);
         // After this error, the kernel copies by itself.
         copy_file_range(
             from: INodeNo, source: FileHandle, from_at: u64, to: INodeNo, target: FileHandle,
-            to_at: u64, length: u64, flags: CopyFileRangeFlags, reply: ReplyWrite
+            to_at: u64, length: u64, flags: CopyFileRangeFlags, reply: ReplyCopyFileRange
         ) unless(
             fuse.context.refusal_through(from, source).or(fuse.context.refusal_through(to, target))
         ) for from, to => reply.error(Errno::EXDEV);

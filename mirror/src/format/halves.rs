@@ -217,7 +217,7 @@ impl SsdLabel {
 
 fn decode_extents(body: &[u8]) -> Option<Vec<Extent>> {
     let mut extents = Vec::<Extent>::new();
-    for entry in body.chunks_exact(EXTENT_BYTES).take(EXTENTS_MAX) {
+    for entry in body.as_chunks::<EXTENT_BYTES>().0.iter().take(EXTENTS_MAX) {
         let blocks = get_u64(entry, 24)..get_u64(entry, 32);
         if blocks.is_empty() {
             break;

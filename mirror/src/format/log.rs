@@ -313,7 +313,7 @@ impl Record {
 
     /// Whether the payload blocks, in slot order, match the checksums in the slots.
     pub(crate) fn payload_is_right(&self, payload: &[u8]) -> bool {
-        let mut blocks = payload.chunks_exact(BLOCK_SIZE);
+        let mut blocks = payload.as_chunks::<BLOCK_SIZE>().0.iter();
         self.slots.iter().filter(|s| s.in_log).all(|s| {
             let s = &s.slot;
             blocks.next().is_some_and(|data| {

@@ -35,7 +35,7 @@ impl Salt {
 
     /// Turns entries into their stored form. A second call undoes the first.
     pub fn apply(self, tags: &mut [u8]) {
-        for entry in tags.chunks_exact_mut(TAG_BYTES) {
+        for entry in tags.as_chunks_mut::<TAG_BYTES>().0 {
             let check = get_u64(entry, CHECK_AT) ^ self.0;
             put(entry, CHECK_AT, &check.to_le_bytes());
         }
@@ -44,13 +44,18 @@ impl Salt {
     /// Turns stored sectors into entries. The first entry is that of the data block `first`.
     pub(crate) fn remove(self, tags: &mut [u8], first: Addr) {
         let firsts = (first..).step_by(TAGS_PER_SECTOR);
-        for (sector, first) in tags.chunks_exact_mut(SECTOR_BYTES).zip(firsts) {
+        for (sector, first) in tags
+            .as_chunks_mut::<SECTOR_BYTES>()
+            .0
+            .iter_mut()
+            .zip(firsts)
+        {
             if *sector == [0; SECTOR_BYTES] {
                 continue;
             }
 
             self.apply(sector);
-            let mut entries = sector.chunks_exact(TAG_BYTES).zip(first..);
+            let mut entries = sector.as_chunks::<TAG_BYTES>().0.iter().zip(first..);
             let has_valid = entries.any(|(entry, addr)| TagEntry::decode(entry, addr).is_some());
             if !has_valid && !has_lost(sector) {
                 sector.fill(0);

@@ -208,7 +208,7 @@ impl Summary {
     /// Whether the encoded tags of the region at `first` have the fingerprint that it expects.
     pub(crate) fn expects(&self, first: Addr, tags: &[u8]) -> bool {
         let mut rest = self.get((first / REGION) as usize);
-        for tag in tags.chunks_exact(TAG_BYTES) {
+        for tag in tags.as_chunks::<TAG_BYTES>().0 {
             rest.toggle(tag);
         }
         rest.fingerprint == Some(0)

@@ -156,7 +156,7 @@ impl Timeline {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a timeline is plain data")
+        postcard::to_vec(self).expect("a timeline is plain data")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Timeline> {

@@ -59,10 +59,10 @@ pub fn encode(
     free_space: u64,
 ) -> Option<Bytes> {
     let mut body = config
-        .append_sections(postcard::to_allocvec(config).ok()?)
+        .append_sections(postcard::to_vec(config).ok()?)
         .ok()?;
     if let Some(store) = store.filter(|_| config.level >= Level::GUARDS) {
-        body = postcard::to_extend(&store, body).ok()?;
+        postcard::to_extend(&store, &mut body).ok()?;
     }
 
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);

@@ -225,7 +225,9 @@ impl Copy {
             .core
             .tag_block(0)
             .unwrap_or_default()
-            .chunks_exact(TAG_BYTES);
+            .as_chunks::<TAG_BYTES>()
+            .0
+            .iter();
         let entries = (0..)
             .zip(tags)
             .filter_map(|(index, tag)| Some((index, self.core.entry_from(tag, index)?.version)));

@@ -77,7 +77,7 @@ async fn resync_never_exposes_stale_blocks() {
 
     // Block 5 has not changed, so the copy of node 2 is good.
     let expected: Vec<_> = (0..100)
-        .map(|i| Some(now(i)).filter(|_| i != 4 && i != 10))
+        .map(|i| (i != 4 && i != 10).then(|| now(i)))
         .collect();
     for n in 1..=3 {
         assert_eq!(read_all(&world, n, 0..100).await, expected, "node {n}");
@@ -135,7 +135,7 @@ async fn unreadable_tags_cost_only_changed_blocks() {
     world.in_sync().await;
 
     let expected: Vec<_> = (0..100)
-        .map(|i| Some(now(i)).filter(|_| i >= 64 || i % 2 == 1))
+        .map(|i| (i >= 64 || i % 2 == 1).then(|| now(i)))
         .collect();
     assert_eq!(read_all(&world, 3, 0..100).await, expected);
 }
@@ -488,7 +488,7 @@ async fn a_sole_copy_keeps_its_readable_blocks() {
     world.in_sync().await;
 
     let expected: Vec<_> = (0..100)
-        .map(|i| Some(if i < 20 { 3000 } else { now(i) }).filter(|_| i != 5))
+        .map(|i| (i != 5).then(|| if i < 20 { 3000 } else { now(i) }))
         .collect();
     for n in 1..=3 {
         assert_eq!(read_all(&world, n, 0..100).await, expected, "node {n}");

@@ -118,7 +118,7 @@ impl Site {
         let mirrors = self.0.at(node);
         let mut delays = Vec::new();
         let reads = async {
-            for number in 0.. {
+            for number in 0..u32::MAX {
                 let began = Instant::now();
                 read(&mirrors, number * 7 % 32 * MIB).await;
                 delays.push(began.elapsed());

@@ -168,7 +168,7 @@ impl Node {
         let config = self.config();
         let fs_name = config.filesystems.get(&fs).map(|info| &info.name);
         let all_facts = self
-            .ask_within::<NodeFacts>(&nodes.to_vec(), (), ANSWER_TIME_MAX)
+            .ask_within::<NodeFacts>(nodes, (), ANSWER_TIME_MAX)
             .await;
 
         let mut older = Vec::new();

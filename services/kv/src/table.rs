@@ -495,7 +495,7 @@ fn set_fields(
 ) -> (usize, usize) {
     note(UndoStep::Grown(fields.len()));
     let mut freed = 0;
-    for pair in words.chunks_exact(2) {
+    for pair in words.as_chunks::<2>().0 {
         let name = &pair[0];
         if let (index, Some(old)) = fields.insert_full(name.clone(), pair[1].clone()) {
             freed += weight(name) + weight(&old);

@@ -46,8 +46,7 @@ impl Post {
         let outbox = self.0.lock().entry(to).or_insert_with(start).clone();
         let mut bytes = outbox.bytes.lock();
         if bytes.len() < OUTBOX_BYTES_MAX {
-            *bytes = postcard::to_extend(&note, std::mem::take(&mut *bytes))
-                .expect("a vector takes any value");
+            postcard::to_extend(&note, &mut *bytes).expect("a vector takes any value");
         }
         drop(bytes);
         outbox.wake.notify_one();
@@ -64,7 +63,7 @@ impl Outbox {
             tokio::task::yield_now().await;
             let whole = Bytes::from(std::mem::take(&mut *self.bytes.lock()));
             for (offset, piece) in (0..).step_by(PIECE_BYTES).zip(whole.chunks(PIECE_BYTES)) {
-                let head = postcard::to_stdvec::<(usize, usize)>(&(offset, whole.len()))
+                let head = postcard::to_vec::<(usize, usize)>(&(offset, whole.len()))
                     .expect("a vector takes any value");
                 let message = Message {
                     head: head.into(),

@@ -359,7 +359,7 @@ async fn store_part(
 ) -> Outcome<()> {
     let writer = journal.writer;
     // Older daemons ignore the bytes after the part.
-    let record = postcard::to_stdvec(&(part, epoch));
+    let record = postcard::to_vec(&(part, epoch));
     let record = record.context(|| "cannot encode a checkpoint".into())?;
     if part.opening.is_some() && draft.take().is_some() {
         writer.free(journal.draft()).await?;

@@ -72,7 +72,7 @@ impl Owners for Gateway<'_> {
 
     async fn call(&self, partition: u16, request: Request) -> Option<Vec<Reply>> {
         let group: Name = self.listen_address.name.part(partition);
-        let body = postcard::to_stdvec(&request).expect("a vector takes any value");
+        let body = postcard::to_vec(&request).expect("a vector takes any value");
         drop(request);
         postcard::from_bytes(
             &self

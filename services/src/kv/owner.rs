@@ -69,8 +69,7 @@ enum Entry {
 
 impl Entry {
     fn put(&self, record: &mut Vec<u8>) {
-        *record =
-            postcard::to_extend(self, std::mem::take(record)).expect("a vector takes any value");
+        postcard::to_extend(self, record).expect("a vector takes any value");
     }
 }
 
@@ -411,7 +410,7 @@ impl Owner<'_> {
         }
 
         let replies = self.partition.perform(&request, &mut *self.scripts).await;
-        let answer = Bytes::from(postcard::to_stdvec(&replies).expect("a vector takes any value"));
+        let answer = Bytes::from(postcard::to_vec(&replies).expect("a vector takes any value"));
         if request.may_change() {
             self.memory.remember(call.ticket, answer.clone());
         }

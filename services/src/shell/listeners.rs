@@ -194,7 +194,7 @@ impl Listeners {
         );
         let mut file = File::from(memfd_create(INDEX, MFdFlags::MFD_CLOEXEC)?);
 
-        file.write_all(&postcard::to_stdvec(&index).map_err(io::Error::other)?)?;
+        file.write_all(&postcard::to_vec(&index).map_err(io::Error::other)?)?;
         let fds = sockets
             .into_iter()
             .enumerate()
@@ -374,7 +374,7 @@ async fn serve(
         if !matches!(ending, Ending::Paused) {
             return;
         }
-        let Ok(saved) = postcard::to_stdvec(&session) else {
+        let Ok(saved) = postcard::to_vec(&session) else {
             return;
         };
 

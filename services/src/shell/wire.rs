@@ -66,7 +66,8 @@ where
 }
 
 pub(crate) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let mut bytes = vec![0; 4];
+    postcard::to_extend(message, &mut bytes).map_err(io::Error::other)?;
     let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
     bytes[..4].copy_from_slice(&length.to_le_bytes());
     Ok(bytes)
@@ -77,7 +78,7 @@ pub(crate) fn read_frame<T: DeserializeOwned>(reader: &mut impl io::Read) -> io:
     reader.read_exact(&mut length)?;
     let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
     reader.read_exact(&mut bytes)?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
+    postcard::from_bytes(&bytes).map_err(cluster::undecodable)
 }
 
 pub(crate) async fn receive_frame<T: DeserializeOwned>(
@@ -86,7 +87,7 @@ pub(crate) async fn receive_frame<T: DeserializeOwned>(
     let length = Some(reader.read_u32_le().await?).filter(|length| *length <= FRAME_BYTES_MAX);
     let mut bytes = vec![0; length.ok_or(io::ErrorKind::InvalidData)? as usize];
     reader.read_exact(&mut bytes).await?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
+    postcard::from_bytes(&bytes).map_err(cluster::undecodable)
 }
 
 /// Turns a shim's socket into two short queues. The socket closes when they are dropped.

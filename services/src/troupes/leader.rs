@@ -101,7 +101,7 @@ fn entries(record: &[u8]) -> Outcome<Vec<Entry>> {
 }
 
 fn encode(value: &impl serde::Serialize) -> Bytes {
-    postcard::to_stdvec(value)
+    postcard::to_vec(value)
         .expect("a vector takes any value")
         .into()
 }

@@ -56,7 +56,7 @@ pub struct Nested {
 
 impl Nested {
     pub(super) fn digest(&self) -> Digest {
-        Digest::of(&postcard::to_stdvec(self).expect("a vector takes any value"))
+        Digest::of(&postcard::to_vec(self).expect("a vector takes any value"))
     }
 }
 
@@ -317,9 +317,9 @@ impl<P: Program> Member<P> {
             state: self.state.clone(),
             image,
         };
-        let mut bytes = postcard::to_stdvec(&report).ok()?;
+        let mut bytes = postcard::to_vec(&report).ok()?;
         if let Some(found) = &found {
-            bytes = postcard::to_extend(found, bytes).ok()?;
+            postcard::to_extend(found, &mut bytes).ok()?;
         }
         Some(bytes.into())
     }

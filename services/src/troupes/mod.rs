@@ -122,7 +122,7 @@ impl Services {
     ) -> Answer {
         let answer = async {
             self.calls
-                .call(name, born, postcard::to_stdvec(call).ok()?.into(), patience)
+                .call(name, born, postcard::to_vec(call).ok()?.into(), patience)
                 .await
         };
         answer

@@ -369,7 +369,7 @@ impl Program for Lines {
             };
             self.criu
                 .clear()
-                .and_then(|()| postcard::to_stdvec(&image).map_err(io::Error::other))
+                .and_then(|()| postcard::to_vec(&image).map_err(io::Error::other))
         };
         save().map_err(|error| format!("cannot be checkpointed: {}", why(error)))
     }
@@ -382,7 +382,7 @@ impl Program for Lines {
                 pid,
                 labels: [input, output, errors],
                 unread,
-            } = postcard::from_bytes(image).map_err(io::Error::other)?;
+            } = postcard::from_bytes(image).map_err(cluster::undecodable)?;
             self.criu
                 .clear()
                 .and_then(|()| lend_stderr(&self.plan.user))?;

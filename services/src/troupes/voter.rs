@@ -717,7 +717,11 @@ impl ReplyVoter {
             disagreements: self.log.disagreements,
             members,
             has_majority: current >= self.majority() && !is_tied,
-            version: Some(self.log.version.edition).filter(|_| self.slots.iter().all(is_renewed)),
+            version: self
+                .slots
+                .iter()
+                .all(is_renewed)
+                .then_some(self.log.version.edition),
             refused: self
                 .refused
                 .clone()

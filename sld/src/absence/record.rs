@@ -71,8 +71,9 @@ enum GrantEntry {
 }
 
 impl GrantEntry {
-    fn append_to(&self, bytes: Vec<u8>) -> Vec<u8> {
-        postcard::to_extend(self, bytes).expect("postcard can encode an entry")
+    fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+        postcard::to_extend(self, &mut bytes).expect("postcard can encode an entry");
+        bytes
     }
 }
 

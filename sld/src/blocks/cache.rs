@@ -73,12 +73,12 @@ struct Whole {
 
 /// The tag and the version of each block of an entry. Only a fetch tells them, so the list is empty
 /// for blocks that this node has written.
-type Origins = smallvec::SmallVec<[(Tag, Version); 1]>;
+type Origins = smallvec::SmallVec<(Tag, Version), 1>;
 
 /// One block of file data, or a run.
 struct Data {
     object: ObjectId,
-    blocks: smallvec::SmallVec<[Block; 1]>,
+    blocks: smallvec::SmallVec<Block, 1>,
     origins: Origins,
     /// Whether the disks have confirmed the owner. A free block has none.
     is_owned: bool,

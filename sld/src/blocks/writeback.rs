@@ -267,7 +267,7 @@ pub struct Settled {
 }
 
 /// The objects that one commit ties. Most commits have few.
-type Tied = SmallVec<[ObjectId; 4]>;
+type Tied = SmallVec<ObjectId, 4>;
 
 fn tie(tied: &mut Tied, objects: impl Iterator<Item = ObjectId>) {
     for object in objects {
@@ -291,7 +291,7 @@ struct Commit {
     /// Versions from this number on belong to the commit.
     start: VersionId,
     /// The versions of each earlier write of the operation.
-    made: Vec<SmallVec<[VersionId; 1]>>,
+    made: Vec<SmallVec<VersionId, 1>>,
     tied: Tied,
     settled: Settled,
 }

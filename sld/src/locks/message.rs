@@ -300,7 +300,7 @@ mod tests {
         ];
 
         let hex = |message: &LockMessage| -> String {
-            postcard::to_stdvec(message)
+            postcard::to_vec(message)
                 .unwrap()
                 .iter()
                 .map(|byte| format!("{byte:02x}"))

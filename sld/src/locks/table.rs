@@ -300,7 +300,7 @@ mod tests {
                 }
 
                 table.check_invariants();
-                for o in 0..3 {
+                for (o, modelled) in model.0.iter().enumerate() {
                     for byte in 0..16u64 {
                         let here = table.held().iter().find(|h| {
                             h.owner == o
@@ -311,7 +311,7 @@ mod tests {
                         });
                         assert_eq!(
                             here.map(|h| h.kind),
-                            model.0[o][usize::try_from(byte).unwrap()]
+                            modelled[usize::try_from(byte).unwrap()]
                         );
                     }
                 }

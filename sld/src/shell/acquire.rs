@@ -9,7 +9,7 @@ use cluster::shell::tally;
 use std::sync::Arc;
 
 /// Most operations need so few tokens that their list needs no allocation.
-pub(super) type Wants = smallvec::SmallVec<[Want; 3]>;
+pub(super) type Wants = smallvec::SmallVec<Want, 3>;
 
 /// Tokens in use by one operation. Dropping the set ends that use.
 pub(super) struct Held {
@@ -42,7 +42,7 @@ impl Drop for Held {
 /// Sorts wants into the order in which all operations take tokens, so that they cannot deadlock.
 /// The stronger of two wants for one object stays.
 pub(super) fn sorted(wants: &[Want]) -> Wants {
-    let mut wants = Wants::from_slice(wants);
+    let mut wants = Wants::from(wants);
     wants.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));
     wants.dedup_by_key(|w| w.0);
     wants
@@ -81,7 +81,7 @@ impl PulsarDisk {
         let tokens = Held {
             node: self.shared.node.clone(),
             generation,
-            held: Wants::from_slice(wants),
+            held: Wants::from(wants),
         };
         self.check_history().ok()?;
         Some(TokenSet::new(tokens))

@@ -39,13 +39,13 @@ struct Permit {
     /// The object that gets its first write of [`WriteClass::Times`] under this grant.
     stamped: Option<ObjectId>,
     /// The operation's objects that other nodes wait for.
-    wanted: SmallVec<[ObjectId; 2]>,
+    wanted: SmallVec<ObjectId, 2>,
 }
 
 /// The work that a commit leaves for the time after the disk's lock.
 struct Applied {
     /// The wanted objects whose time slices must end, because their flushes would take too long.
-    too_deep: SmallVec<[ObjectId; 2]>,
+    too_deep: SmallVec<ObjectId, 2>,
     /// Whether the driver has something to write at once.
     wakes_driver: bool,
     outcome: Outcome,
@@ -106,7 +106,7 @@ impl State {
     }
 
     /// The blocks of small overwrites whose owner the cache knows. The disks need not confirm it.
-    fn vouched_blocks(&self, operation: &Operation) -> SmallVec<[BlockNo; 4]> {
+    fn vouched_blocks(&self, operation: &Operation) -> SmallVec<BlockNo, 4> {
         let mut vouched = SmallVec::new();
         for write in &operation.writes {
             if write.class == WriteClass::OverwrittenData && write.len < crate::RUN_MIN {
@@ -303,7 +303,7 @@ impl DiskShared {
             state.prepare(write);
         }
 
-        let extents: SmallVec<[Extent; 4]> = operation.writes.iter().map(extent).collect();
+        let extents: SmallVec<Extent, 4> = operation.writes.iter().map(extent).collect();
         let changed = changed_objects(&operation);
         let bytes_before = state.wb.dirty_bytes();
         let is_new = |block| state.allocator.is_pending(block);

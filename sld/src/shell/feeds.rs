@@ -300,7 +300,7 @@ impl Feeds {
 
     pub(super) fn send(&self, to: NodeId, message: &FeedMessage) {
         let _running = meters::events::SEND.begin();
-        let head = postcard::to_stdvec(message).expect("the message is plain data");
+        let head = postcard::to_vec(message).expect("the message is plain data");
         meters::events::SEND.moved(head.len());
         let transport = self.cluster.transport();
         transport.send(to, Channel::Feed, Message::new(head));

@@ -234,7 +234,7 @@ impl Disk for PulsarDisk {
 
         self.shared.outcome(outcome);
         let held = if adopted {
-            Wants::from_slice(&[(object, Mode::Exclusive)])
+            Wants::from([(object, Mode::Exclusive)])
         } else {
             Wants::new()
         };

@@ -878,7 +878,7 @@ impl Node {
     }
 
     fn send(&self, to: NodeId, message: &LockMessage) {
-        let head = postcard::to_stdvec(message).expect("postcard can encode a lock message");
+        let head = postcard::to_vec(message).expect("postcard can encode a lock message");
         self.transport.send(to, Channel::Lock, Message::new(head));
     }
 

@@ -248,7 +248,7 @@ impl Node {
             for (to, mut envelope) in step.envelopes {
                 envelope.clock = self.mirrors.clock();
                 let head =
-                    postcard::to_stdvec(&envelope).expect("postcard can encode a token message");
+                    postcard::to_vec(&envelope).expect("postcard can encode a token message");
                 self.transport.send(to, Channel::Token, Message::new(head));
             }
             (result, step.finished, state.has_return)

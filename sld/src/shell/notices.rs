@@ -174,7 +174,7 @@ impl Node {
     }
 
     fn send(&self, to: NodeId, message: NoticeMessage) {
-        let head = postcard::to_stdvec(&message).expect("postcard can encode a notice");
+        let head = postcard::to_vec(&message).expect("postcard can encode a notice");
         self.transport.send(to, Channel::Notice, Message::new(head));
     }
 

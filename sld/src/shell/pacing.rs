@@ -17,7 +17,7 @@ pub(super) struct Pause {
     is_on_flash: bool,
 }
 
-pub(super) type Pauses = SmallVec<[Pause; 2]>;
+pub(super) type Pauses = SmallVec<Pause, 2>;
 
 fn data_writes(operation: &Operation) -> impl Iterator<Item = &Write> {
     let writes = operation.writes.iter();

@@ -441,7 +441,7 @@ impl Returning<'_> {
                 proof.tokens.push(Held {
                     node: self.node.clone(),
                     generation: self.generation,
-                    held: Wants::from_slice(&[(object, mode)]),
+                    held: Wants::from([(object, mode)]),
                 });
                 self.step();
             }

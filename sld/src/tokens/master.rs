@@ -93,7 +93,7 @@ impl Waiting {
 
 /// The holders of an object, sorted by node. There is nearly always one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Holders(SmallVec<[(NodeId, Held); 1]>);
+struct Holders(SmallVec<(NodeId, Held), 1>);
 
 impl Holders {
     fn find(&self, node: NodeId) -> Result<usize, usize> {

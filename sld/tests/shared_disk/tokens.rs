@@ -279,7 +279,7 @@ impl World {
 
         for (to, e) in step.envelopes {
             // Encode and decode the envelope, as if it went over the wire.
-            let e = postcard::from_bytes(&postcard::to_stdvec(&e).unwrap()).unwrap();
+            let e = postcard::from_bytes(&postcard::to_vec(&e).unwrap()).unwrap();
             self.wires.entry((id, to)).or_default().push_back(e);
         }
 

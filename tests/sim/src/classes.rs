@@ -19,7 +19,8 @@ impl World {
                 commands.push(ClassCommand::SetDisk(disk, self.random_class()));
             }
         }
-        let wish = Some(self.random_class()).filter(|_| self.rng.percent(85));
+        let class = self.random_class();
+        let wish = self.rng.percent(85).then_some(class);
         commands.push(if self.rng.percent(50) {
             ClassCommand::SetData(self.fs, wish)
         } else {

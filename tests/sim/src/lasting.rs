@@ -155,7 +155,7 @@ impl Program {
 
     async fn run(mut self) {
         let mut files = VecDeque::<(String, u64)>::new();
-        for number in 0.. {
+        for number in 0..u64::MAX {
             let name = format!("{}-{number}", self.name);
             let size = 1 + self.rng.below(self.budget / 4);
             while files.iter().map(|(_, size)| size).sum::<u64>() + size > self.budget

@@ -134,8 +134,8 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
     }
 
     repair(world, &mut clients, &mut away).await?;
-    for node in 0..nodes {
-        for task in clients.tasks[node].drain(..) {
+    for (node, tasks) in clients.tasks.iter_mut().enumerate() {
+        for task in tasks.drain(..) {
             let ended = tokio::time::timeout(PATIENCE, task)
                 .await
                 .map_err(|_| format!("no progress: a client on n{} does not finish", node + 1))?;

@@ -8,6 +8,9 @@ use sim::{Faults, Mode, Plan, Planted, Report, crash_point, run};
 use std::process::ExitCode;
 use std::time::Duration;
 
+// `Cargo.toml` says why this crate depends on it.
+use proptest as _;
+
 /// The allocator of the daemon. A run makes millions of small allocations, and the C library's
 /// allocator would take a tenth of the time for them.
 #[global_allocator]

@@ -117,7 +117,7 @@ impl Tree {
                 continue;
             };
             let data = fs.read_unnoticed(file, 0, 1 << 20).await?.contiguous();
-            for bytes in data.chunks_exact(RECORD_BYTES) {
+            for bytes in data.as_chunks::<RECORD_BYTES>().0 {
                 if *bytes == [bytes[0]; RECORD_BYTES] {
                     records.insert(bytes[0]);
                 }

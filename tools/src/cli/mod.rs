@@ -613,7 +613,6 @@ fn other_programs() -> [clap::Command; 4] {
 }
 
 /// Runs the command that the program name selects.
-#[must_use]
 pub fn main_by_name() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
     let name = Path::new(&name)

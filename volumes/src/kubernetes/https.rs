@@ -68,12 +68,17 @@ impl ServerCertVerifier for Authorities {
     }
 }
 
+#[expect(deprecated, reason = "the program has only the provider of `network`")]
+pub(super) fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The settings of a client that trusts the certificates in a PEM text.
 pub(super) fn trusting(pem: &str) -> io::Result<Arc<ClientConfig>> {
     let own: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(io::Error::other)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(own.clone());
 

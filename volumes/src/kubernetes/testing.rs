@@ -198,8 +198,7 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn start() -> Server {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let tls =
-            ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let tls = ServerConfig::builder_with_provider(super::https::crypto_provider().into());
         let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
         let tls = tls
             .with_safe_default_protocol_versions()

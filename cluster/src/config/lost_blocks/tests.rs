@@ -39,7 +39,7 @@ fn a_full_list_fits_small_disks() {
     for n in 0..1000 {
         list.apply(&[found(n * 100_000, 1)]);
     }
-    assert!(postcard::to_allocvec(&list).unwrap().len() < 5 << 10);
+    assert!(postcard::to_vec(&list).unwrap().len() < 5 << 10);
 }
 
 /// The model knows each lost block, and whether it is acknowledged.

@@ -312,7 +312,7 @@ fn only_a_death_interrupts_a_membership() {
     assert_eq!(config.up_since(node), config.epoch);
 
     let bytes = config
-        .append_sections(postcard::to_allocvec(&config).unwrap())
+        .append_sections(postcard::to_vec(&config).unwrap())
         .unwrap();
     let (mut stored, rest) = postcard::take_from_bytes::<Config>(&bytes).unwrap();
     stored.read_sections(rest).unwrap();

@@ -33,7 +33,7 @@ fn states_open_with_and_without_drains() {
     let machine = Machine::new(at_level(Level::POOL));
     // Programs that know only the pool write these bytes.
     let body =
-        postcard::to_allocvec(&(&machine, &machine.config.pool, &machine.config.returns)).unwrap();
+        postcard::to_vec(&(&machine, &machine.config.pool, &machine.config.returns)).unwrap();
     let earlier = [&[3], &1u64.to_le_bytes()[..], &body].concat();
     assert_eq!(decode_machine(&earlier).ok().as_ref(), Some(&machine));
     assert_eq!(encode_machine(&machine), Some(earlier));

@@ -105,7 +105,7 @@ impl Commands {
         }
 
         self.node.follow(&made, answers, |_| true).await;
-        if !self.node.config().disks.contains_key(&id) {
+        if !self.node.config().disks.contains_key(id) {
             bail!("another command has removed {id} meanwhile; see 'pulsar disk list'");
         }
         Ok(format!(

@@ -123,7 +123,8 @@ pub(crate) fn save(
 
     let mut file =
         File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-    let bytes = postcard::to_extend(&(saved, requests), vec![version]).context(what)?;
+    let mut bytes = vec![version];
+    postcard::to_extend(&(saved, requests), &mut bytes).context(what)?;
     file.write_all(&bytes).context(what)?;
     fds.push(("state".into(), file.into()));
     Ok((fds, all_paused))
@@ -202,9 +203,9 @@ fn decode(
     }
 
     let (saved, rest) =
-        postcard::take_from_bytes::<Saved<SavedMount>>(body).map_err(io::Error::other)?;
+        postcard::take_from_bytes::<Saved<SavedMount>>(body).map_err(cluster::undecodable)?;
     let unanswered = if version > PREVIOUS {
-        postcard::from_bytes(rest).map_err(io::Error::other)?
+        postcard::from_bytes(rest).map_err(cluster::undecodable)?
     } else {
         Vec::new()
     };
@@ -230,7 +231,7 @@ fn decode(
 /// Reads the saved state of a daemon that had no mount states, and makes those from its tables.
 fn decode_old(body: &[u8]) -> io::Result<Saved<Tables>> {
     let (saved, rest) =
-        postcard::take_from_bytes::<Saved<OldTables>>(body).map_err(io::Error::other)?;
+        postcard::take_from_bytes::<Saved<OldTables>>(body).map_err(cluster::undecodable)?;
     // Version 1 has no appendices.
     let mut appendices = postcard::from_bytes::<Vec<_>>(rest)
         .unwrap_or_default()

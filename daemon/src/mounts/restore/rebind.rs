@@ -95,7 +95,7 @@ impl Mounts {
                 .zip(child.stdout.take())
                 .ok_or(io::ErrorKind::BrokenPipe)?;
             input
-                .write_all(&postcard::to_allocvec(&(&order, &covers)).map_err(io::Error::other)?)
+                .write_all(&postcard::to_vec(&(&order, &covers)).map_err(io::Error::other)?)
                 .await?;
             drop(input);
 

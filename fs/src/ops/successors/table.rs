@@ -8,7 +8,7 @@ use crate::store::call::ProgramId;
 use crate::store::inode::{Ino, Parent};
 use cluster::{BlockNo, MirrorId};
 use sld::CommitMark;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Each original waits for a successor with at most so much unsynced data.
@@ -71,7 +71,7 @@ impl Successor {
     }
 }
 
-pub(super) type Awaited = SmallVec<[Successor; 2]>;
+pub(super) type Awaited = SmallVec<Successor, 2>;
 
 /// What a change takes away from a file.
 #[derive(Clone, Copy)]
@@ -106,7 +106,7 @@ pub(super) struct Change {
     /// The mirror of the directory or file that it changes.
     pub(super) mirror: MirrorId,
     /// A rename can have two: the file that it moves, and the file that it replaces.
-    pub(super) originals: SmallVec<[Original; 2]>,
+    pub(super) originals: SmallVec<Original, 2>,
     /// Whether it waits for all earlier links, as a rename to a free name does.
     pub(super) follows_links: bool,
 }
@@ -136,7 +136,7 @@ pub(super) struct Order {
 type ByRank = BTreeMap<(Rank, BlockNo), Successor>;
 
 /// Each bound is the highest rank and the earliest commit that a change waits for.
-type Bounds = SmallVec<[(Rank, CommitMark); 3]>;
+type Bounds = SmallVec<(Rank, CommitMark), 3>;
 
 /// The successors that a program's changes may have to wait for.
 #[derive(Default)]
@@ -465,7 +465,7 @@ impl Successors {
                     block: removal.dir.block(),
                     ..removal
                 },
-                successors: Awaited::from_slice(earlier),
+                successors: Awaited::from(earlier),
                 confirmed: None,
             });
         }
@@ -496,7 +496,7 @@ impl Successors {
 
         let bounds = program.bounds_of(change);
         let awaited = match program.proxy_for(change, &bounds) {
-            Some(removal) if !is_durable(&removal) => smallvec![removal],
+            Some(removal) if !is_durable(&removal) => [removal].into(),
             _ => program.pending(program.successors.within(&bounds), is_durable),
         };
         if program.is_done() {
@@ -610,7 +610,7 @@ mod tests {
             for since in (0..=step).map(CommitMark) {
                 let all = set.by_rank.values().copied();
                 let expected = Awaited::from_iter(all.filter(|one| one.mark >= since));
-                assert_eq!(set.within(&smallvec![(Rank::Small, since)]), expected);
+                assert_eq!(set.within(&[(Rank::Small, since)].into()), expected);
             }
         }
     }

@@ -325,7 +325,7 @@ fn taking(mirror: u32, taken: Taken) -> Change {
     let reach = Rank::of_size(0);
     Change {
         mirror: MirrorId(mirror),
-        originals: smallvec![Original { taken, reach }],
+        originals: [Original { taken, reach }].into(),
         follows_links: false,
     }
 }

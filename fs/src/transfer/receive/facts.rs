@@ -76,7 +76,7 @@ fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
         .get(ACCESS_LIST)
         .filter(|_| !has_list || !has_group)
     {
-        for entry in list.get(4..).unwrap_or_default().chunks_exact(8) {
+        for entry in list.get(4..).unwrap_or_default().as_chunks::<8>().0 {
             let rights = u32::from(entry[2]) & mask;
             match entry[0] {
                 NAMED_USER => {

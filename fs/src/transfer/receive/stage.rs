@@ -124,7 +124,7 @@ impl Log {
     }
 
     fn append(&mut self, record: &impl Serialize) -> Result<()> {
-        let encoded = postcard::to_stdvec(record).expect("postcard encodes each step and record");
+        let encoded = postcard::to_vec(record).expect("postcard encodes each step and record");
         let mut frame = Vec::new();
         record::frame(&mut frame, &Checksum::default(), &encoded);
         self.len += frame.len() as u64;

@@ -31,11 +31,8 @@ impl KernelCache {
             rest.reowned_at
                 .take_if(|at| inode.settled && at.elapsed() > LATE);
         }
-        Some(inode.owner).filter(|_| {
-            inode
-                .rest
-                .as_ref()
-                .is_none_or(|rest| rest.reowned_at.is_none())
-        })
+        let rest = inode.rest.as_ref();
+        let is_settled = rest.is_none_or(|rest| rest.reowned_at.is_none());
+        is_settled.then_some(inode.owner)
     }
 }

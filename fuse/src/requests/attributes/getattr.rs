@@ -80,7 +80,6 @@ impl Fuse {
         request: &Request,
         ino: INodeNo,
         handle: Option<FileHandle>,
-        _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {

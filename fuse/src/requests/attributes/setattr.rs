@@ -10,10 +10,9 @@ use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use fs::ops::data::Terms;
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, SetAttributes, meters};
-use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, Request, TimeOrNow};
+use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, Request, SetAttr, TimeOrNow};
 use sld::{FlushTarget, Notices};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::SystemTime;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// The set-user-id, set-group-id and sticky bits.
@@ -76,21 +75,15 @@ impl Fuse {
         &self,
         request: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
         kills_set_ids: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr { uid, gid, size, .. } = changes;
+        let SetAttr { atime, mtime, .. } = changes;
+        let mode = changes.mode.map(translate::permissions);
+
         // When an executable changes owner or is truncated, the kernel sends an older daemon's
         // mount a mode without its set-id bits. The mode may have changed since, so only those bits
         // are cleared.

@@ -10,7 +10,7 @@ use crate::requests::translate::errno;
 use crate::requests::upcalls::MountUpcalls;
 use fs::ops::xattr::SetMode;
 use fs::{Attributes, FsError, acl, meters};
-use fuser::{Errno, INodeNo, ReplyEmpty, ReplyXattr, Request};
+use fuser::{Errno, INodeNo, ReplyEmpty, ReplyXattr, Request, XattrFlags};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
@@ -85,18 +85,18 @@ impl Fuse {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kills_set_group_id: bool,
         reply: ReplyEmpty,
     ) {
-        const BOTH: i32 = nix::libc::XATTR_CREATE | nix::libc::XATTR_REPLACE;
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
         let mode = match flags {
-            0 => SetMode::Any,
-            nix::libc::XATTR_CREATE => SetMode::Create,
-            nix::libc::XATTR_REPLACE => SetMode::Replace,
-            BOTH => SetMode::Both,
+            none if none.is_empty() => SetMode::Any,
+            XattrFlags::XATTR_CREATE => SetMode::Create,
+            XattrFlags::XATTR_REPLACE => SetMode::Replace,
+            both if both == XattrFlags::all() => SetMode::Both,
             _ => return reply.error(Errno::EINVAL),
         };
         let caller = self.rights(request);

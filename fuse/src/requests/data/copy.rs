@@ -3,11 +3,11 @@
 use super::change::Change;
 use crate::kernel::cached::Reach;
 use crate::requests::counting::Effort;
-use crate::requests::handler::{Fuse, written};
+use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate;
 use fs::meters;
-use fuser::{Errno, FileHandle, INodeNo, ReplyWrite, Request};
+use fuser::{Errno, FileHandle, INodeNo, ReplyCopyFileRange, Request};
 
 /// Maximum number of bytes that one `copy_file_range` copies before it replies.
 const COPY_MAX: u64 = 16 * 1024 * 1024;
@@ -24,7 +24,7 @@ impl Fuse {
         to_offset: u64,
         length: u64,
         _flags: fuser::CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         if self.context.loss_guard.is_spoiled(from.0, from_handle)
             || self.context.loss_guard.is_spoiled(to.0, to_handle)
@@ -55,12 +55,14 @@ impl Fuse {
                 let end = to_offset.saturating_add(copied);
                 Ok((copied, Reach { end, zeros: false }))
             });
-            let result = result.await;
-            if let Ok(copied) = result {
-                cx.charge(thread, from, Effort::Read(copied));
-                cx.charge(thread, to, Effort::Write(copied));
+            match result.await {
+                Ok(copied) => {
+                    cx.charge(thread, from, Effort::Read(copied));
+                    cx.charge(thread, to, Effort::Write(copied));
+                    reply.copied(copied);
+                }
+                Err(error) => reply.error(translate::errno(&error)),
             }
-            written(result, reply);
         });
     }
 }

@@ -7,7 +7,7 @@ use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate;
 use fs::meters;
 use fs::ops::data::Allocate;
-use fuser::{Errno, FileHandle, INodeNo, ReplyEmpty, Request};
+use fuser::{Errno, FallocateFlags, FileHandle, INodeNo, ReplyEmpty, Request};
 
 impl Fuse {
     pub(crate) fn fallocate(
@@ -17,7 +17,7 @@ impl Fuse {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         if self.context.loss_guard.is_spoiled(ino.0, handle) {

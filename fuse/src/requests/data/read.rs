@@ -8,7 +8,9 @@ use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use fs::meters;
-use fuser::{Errno, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyData, ReplyLseek, Request};
+use fuser::{
+    Errno, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyData, ReplyLseek, Request, Whence,
+};
 
 impl Fuse {
     pub(crate) fn read(
@@ -67,8 +69,8 @@ impl Fuse {
         request: &Request,
         ino: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         operation!(self, request, LSEEK, |cx, start, thread| {
@@ -77,15 +79,14 @@ impl Fuse {
             }
 
             let found = cx.reading(ino, Some(handle), async |fs, node| {
-                let (offset, seek) = translate::seek(offset, whence)?;
                 if cx.may_have_dirty_pages(ino.0) {
                     // `cp` skips holes, and the extents lack the stores into mappings.
                     cx.write_back(ino, thread).await;
                 }
-                fs.seek(node, offset, seek).await
+                fs.seek(node, offset, translate::seek(whence)).await
             });
             match found.await {
-                Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
+                Ok(found) => reply.offset(found),
                 Err(error) => reply.error(errno(&error)),
             }
         });

@@ -22,8 +22,7 @@ use crate::kernel::unanswered::Unanswered;
 use crate::loss_guard::{self, Lost, LostLock};
 use crate::mount_state::Fact;
 use fs::{Ino, meters};
-use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
-use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
+use fuser::{Errno, FileHandle, INodeNo, LockOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use sld::{Claim, Locks, ObjectId};
@@ -45,8 +44,7 @@ const PATIENCE: Duration = Duration::from_millis(20);
 pub(crate) struct LockCall {
     pub(crate) space: LockSpace,
     pub(crate) range: LockRange,
-    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    pub(crate) typ: i32,
+    pub(crate) typ: LockType,
     pub(crate) pid: u32,
     pub(crate) waits: bool,
 }
@@ -99,11 +97,11 @@ pub(crate) fn range(start: u64, end: u64) -> LockRange {
     }
 }
 
-fn kind(typ: i32) -> Option<LockKind> {
+fn kind(typ: LockType) -> Option<LockKind> {
     match typ {
-        F_RDLCK => Some(LockKind::Read),
-        F_WRLCK => Some(LockKind::Write),
-        _ => None,
+        LockType::Read => Some(LockKind::Read),
+        LockType::Write => Some(LockKind::Write),
+        LockType::Unlock => None,
     }
 }
 
@@ -116,8 +114,7 @@ impl Fuse {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        _pid: u32,
+        typ: LockType,
         reply: ReplyLock,
     ) {
         if self.context.loss_guard.is_spoiled(ino.0, handle) {
@@ -139,7 +136,7 @@ impl Fuse {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -160,7 +157,7 @@ impl Fuse {
         ino: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -226,7 +223,7 @@ impl Context {
         owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        typ: LockType,
         reply: ReplyLock,
     ) {
         let Some(locks) = &self.locks else {
@@ -238,16 +235,16 @@ impl Context {
 
         let range = range(start, end);
         if self.handles.turns.is_due((node.0, owner.0), handle, range) {
-            return reply.locked(0, 0, F_UNLCK, 0);
+            return reply.locked(0, 0, LockType::Unlock, 0);
         }
 
         let target = self.target(node, LockSpace::Record);
         match locks.query(target, owner.0, range, kind).await {
             Ok(LockAnswer::Conflict(held)) => {
                 let typ = if held.kind == LockKind::Read {
-                    F_RDLCK
+                    LockType::Read
                 } else {
-                    F_WRLCK
+                    LockType::Write
                 };
                 // The id of a process on another node means nothing here.
                 let pid = if held.owner.node == self.node {
@@ -257,7 +254,7 @@ impl Context {
                 };
                 reply.locked(held.range.start, held.range.end.min(TO_END), typ, pid);
             }
-            Ok(_) => reply.locked(0, 0, F_UNLCK, 0),
+            Ok(_) => reply.locked(0, 0, LockType::Unlock, 0),
             Err(_) => reply.error(Errno::EIO),
         }
     }
@@ -274,7 +271,7 @@ impl Context {
         let LockCall {
             space, range, typ, ..
         } = call;
-        if typ != F_UNLCK && self.loss_guard.is_spoiled(node.0, handle) {
+        if typ != LockType::Unlock && self.loss_guard.is_spoiled(node.0, handle) {
             return Err(Errno::EIO);
         }
 

@@ -11,13 +11,13 @@ use crate::requests::handler::{Fuse, maker};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use fs::{Caller, NewNode, meters};
-use fuser::{Errno, INodeNo, OpenFlags, Owner, ReplyCreate, ReplyEntry, Request};
+use fuser::{
+    Errno, FileType, INodeNo, Mode, OpenFlags, Owner, ReplyCreate, ReplyEntry, Request,
+    SecurityContext,
+};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-
-/// The bits of a mode that are not the file's type.
-const PERMISSION_BITS: u32 = 0o7777;
 
 impl Fuse {
     pub(crate) fn create(
@@ -25,15 +25,15 @@ impl Fuse {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let name = name.as_bytes().to_vec();
-        let flags = OpenFlags(flags);
         let caller = self.rights(request);
         operation!(
             self,
@@ -45,7 +45,7 @@ impl Fuse {
                 let actor = cx.loss_guard.actor(Thread(thread)).await;
                 let result = async {
                     let maker = maker(owner, thread, umask);
-                    let mode = mode & PERMISSION_BITS;
+                    let mode = translate::permissions(mode);
                     let dir = cx.ino(parent);
                     let (made, how) = cx.make_file(&maker, dir, &name, mode, flags).await?;
                     let open_flags = translate::open_flags(flags);
@@ -77,11 +77,12 @@ impl Fuse {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         operation!(self, request, TMPFILE, |cx, start, thread| {
@@ -92,9 +93,8 @@ impl Fuse {
             }
 
             let actor = cx.loss_guard.actor(Thread(thread)).await;
-            let flags = OpenFlags(flags);
             let maker = maker(owner, thread, umask);
-            let mode = mode & PERMISSION_BITS;
+            let mode = translate::permissions(mode);
             let made = match cx.fs.make_nameless(&maker, dir, mode).await {
                 Ok(made) => made,
                 Err(error) => return reply.error(errno(&error)),
@@ -116,20 +116,22 @@ impl Fuse {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let Some(node) = translate::new_node(mode, rdev) else {
+        let Some(node) = translate::new_node(kind, rdev) else {
             return reply.error(Errno::EINVAL);
         };
 
         let name = name.as_bytes().to_vec();
         operation!(self, request, MKNOD, |cx, start, thread| {
             let caller = maker(owner, thread, umask);
-            let mode = mode & PERMISSION_BITS;
+            let mode = translate::permissions(mode);
             cx.make(start, caller, (parent, &name), node, mode, reply)
                 .await;
         });
@@ -140,16 +142,17 @@ impl Fuse {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let name = name.as_bytes().to_vec();
         operation!(self, request, MKDIR, |cx, start, thread| {
             let caller = maker(owner, thread, umask);
             let node = NewNode::Directory;
-            let mode = mode & PERMISSION_BITS;
+            let mode = translate::permissions(mode);
             cx.make(start, caller, (parent, &name), node, mode, reply)
                 .await;
         });
@@ -162,12 +165,13 @@ impl Fuse {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
         operation!(self, request, SYMLINK, |cx, start, thread| {
-            let caller = maker(owner, thread, 0);
+            let caller = maker(owner, thread, Mode::empty());
             let node = NewNode::Symlink(&target);
             cx.make(start, caller, (parent, &name), node, 0o777, reply)
                 .await;

@@ -52,9 +52,8 @@ fn is_dot_or_dot_dot(entry: &DirEntry) -> bool {
 }
 
 /// Adds an entry to a reply. Returns true instead if the reply is full.
-fn add(reply: &mut ReplyDirectoryPlus, node: INodeNo, entry: &DirEntry, shown: &Published) -> bool {
+fn add(reply: &mut ReplyDirectoryPlus, entry: &DirEntry, shown: &Published) -> bool {
     reply.add_with_ttls(
-        node,
         entry.next_cookie,
         OsStr::from_bytes(&entry.name),
         &shown.lifetime,
@@ -279,7 +278,7 @@ impl Context {
                 None => self.record_bare_entry(start, thread, ino, &entry),
             }
 
-            let is_full = add(&mut reply, node, &entry, &shown);
+            let is_full = add(&mut reply, &entry, &shown);
             if is_full {
                 // This entry is not in the reply, so the kernel will never forget its look-up.
                 if counts {

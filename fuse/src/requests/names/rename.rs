@@ -10,7 +10,7 @@ use crate::requests::handler::{Fuse, empty, maker};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate;
 use fs::{Caller, FsError, Ino, RenameFlags, meters};
-use fuser::{Errno, INodeNo, Owner, ReplyEmpty, Request};
+use fuser::{Errno, INodeNo, Mode, Owner, ReplyEmpty, Request};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
@@ -42,7 +42,12 @@ impl Fuse {
         let new_name = new_name.as_bytes().to_vec();
         operation!(self, request, RENAME, |cx, start, thread| {
             // Only a whiteout needs an owner.
-            let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
+            let root = Owner {
+                uid: 0,
+                gid: 0,
+                supplementary_gid: None,
+            };
+            let caller = maker(owner.unwrap_or(root), thread, Mode::empty());
             let places = [(parent, &name[..]), (new_parent, &new_name[..])];
             let result = cx.rename(start, caller, places, flags).await;
             empty(result, reply);

@@ -155,7 +155,6 @@ impl Fuse {
                 } = shown;
                 let name = OsStr::from_bytes(&entry.name);
                 let fits = !reply.add_with_ttls(
-                    attributes.ino,
                     entry.next_cookie,
                     name,
                     &lifetime,

@@ -191,7 +191,10 @@ impl Table {
                 continue;
             }
 
-            let entries = bytes[PAGE_HEAD_BYTES..].chunks_exact(REGION_BYTES);
+            let entries = bytes[PAGE_HEAD_BYTES..]
+                .as_chunks::<REGION_BYTES>()
+                .0
+                .iter();
             for (region, entry) in regions.iter_mut().zip(entries) {
                 *region = Region {
                     epoch: get_u32(entry, 0),
@@ -230,7 +233,10 @@ impl Table {
         put(&mut bytes, 16, &self.pages[number].sealed.to_le_bytes());
         put(&mut bytes, 24, &(number as u32).to_le_bytes());
 
-        let entries = bytes[PAGE_HEAD_BYTES..].chunks_exact_mut(REGION_BYTES);
+        let entries = bytes[PAGE_HEAD_BYTES..]
+            .as_chunks_mut::<REGION_BYTES>()
+            .0
+            .iter_mut();
         for (entry, at) in entries.zip(number * PAGE_REGIONS..) {
             let region = regions.get(at).unwrap_or(&Region::UNWRITTEN);
             put(entry, 0, &region.epoch.to_le_bytes());

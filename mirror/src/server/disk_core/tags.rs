@@ -20,7 +20,9 @@ pub(crate) const LOST: u8 = 0xff;
 
 /// Whether some of the entries could not be read.
 pub(crate) fn has_lost(tags: &[u8]) -> bool {
-    tags.chunks_exact(TAG_BYTES)
+    tags.as_chunks::<TAG_BYTES>()
+        .0
+        .iter()
         .any(|entry| entry.iter().all(|byte| *byte == LOST))
 }
 
@@ -114,9 +116,11 @@ impl DiskCore {
     pub(crate) fn find_again(&mut self, block: u32, old: &[u8], new: &[u8]) -> Bytes {
         let fill = |new: &mut [u8]| {
             let entries = new
-                .chunks_exact_mut(TAG_BYTES)
-                .zip(old.chunks_exact(TAG_BYTES));
-            for (new, old) in entries.filter(|(new, _)| has_lost(new)) {
+                .as_chunks_mut::<TAG_BYTES>()
+                .0
+                .iter_mut()
+                .zip(old.as_chunks::<TAG_BYTES>().0);
+            for (new, old) in entries.filter(|(new, _)| has_lost(*new)) {
                 new.copy_from_slice(old);
             }
         };
@@ -224,7 +228,8 @@ impl DiskCore {
     /// It never clears a bit, because the tag could be the part that is outdated.
     pub(crate) fn mend_bitmap(&mut self, first: Addr, tags: &[u8]) {
         let mut missed = 0;
-        for (addr, entry) in (first..self.geometry.data_blocks).zip(tags.chunks_exact(TAG_BYTES)) {
+        for (addr, entry) in (first..self.geometry.data_blocks).zip(tags.as_chunks::<TAG_BYTES>().0)
+        {
             if TagEntry::looks_allocated(entry)
                 && !self.bitmap.get(addr)
                 && TagEntry::decode(entry, addr).is_some()
@@ -252,7 +257,7 @@ impl DiskCore {
         if self.summary.expects(first, tags) && !has_lost(tags) {
             self.clear_surplus_bits(first, tags);
         } else {
-            let tags = tags.chunks_exact(TAG_BYTES).zip(first..);
+            let tags = tags.as_chunks::<TAG_BYTES>().0.iter().zip(first..);
             let entries = Vec::from_iter(tags.map(|(tag, addr)| self.entry_from(tag, addr)));
             self.summary.learn(first, &entries);
         }
@@ -262,7 +267,7 @@ impl DiskCore {
     /// none of these tags is lost or outdated.
     fn clear_surplus_bits(&mut self, first: Addr, tags: &[u8]) {
         let mut surplus = 0;
-        for (entry, addr) in tags.chunks_exact(TAG_BYTES).zip(first..) {
+        for (entry, addr) in tags.as_chunks::<TAG_BYTES>().0.iter().zip(first..) {
             if !TagEntry::has_kind(entry)
                 && self.bitmap.get(addr)
                 && TagEntry::decode(entry, addr).is_some_and(|entry| !entry.is_allocated())

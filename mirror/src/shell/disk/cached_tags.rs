@@ -16,7 +16,9 @@ use std::sync::Arc;
 fn intact_tags(core: &DiskCore, block: u32) -> Option<Bytes> {
     let tags = core.tag_block(block)?;
     for (entry, addr) in tags
-        .chunks_exact(TAG_BYTES)
+        .as_chunks::<TAG_BYTES>()
+        .0
+        .iter()
         .zip(first_in_tag_block(block)..)
     {
         core.decode_entry(entry, addr)?;

@@ -510,7 +510,7 @@ impl Disk {
                 continue;
             }
 
-            for (b, to) in (block..block + blocks).zip(bytes.chunks_exact_mut(BLOCK_SIZE)) {
+            for (b, to) in (block..block + blocks).zip(bytes.as_chunks_mut::<BLOCK_SIZE>().0) {
                 if let Some(from) = core.tag_block(b) {
                     if must_read && *to == *from {
                         unverified.remove(&b);

@@ -109,7 +109,7 @@ fn waiting_for_worn_disks(drops: &[PendingDrop]) -> Option<Problem> {
     };
     let mut problem = Problem::new(ProblemCode::MoveWaits, what, way_to_replace(first));
     // An absent disk has a problem of its own, but a worn one may have only this.
-    for disk in worn.iter() {
+    for disk in &worn {
         let mut member = problem
             .member(problem.what_sentence())
             .naming_disks([*disk]);

@@ -4,7 +4,8 @@ use super::{DEPTH_MAX, Input, Output, Token, sha1};
 use crate::Reply;
 use crate::partition::REPLY_BYTES_MAX;
 use bytes::Bytes;
-use mlua::{ChunkMode, Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
+use mlua::chunk::ChunkMode;
+use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -124,7 +125,7 @@ fn start(command: impl Fn(Vec<Bytes>) -> Reply + 'static) -> mlua::Result<(Lua, 
     redis.set("pcall", lua.create_function(pcall)?)?;
     redis.set(
         "sha1hex",
-        lua.create_function(|_, text: mlua::String| Ok(sha1(&text.as_bytes())))?,
+        lua.create_function(|_, text: mlua::LuaString| Ok(sha1(&text.as_bytes())))?,
     )?;
     lua.globals().set("redis", redis)?;
     let runner = lua.load(PRELUDE).set_name("=pulsar").eval()?;
@@ -142,7 +143,7 @@ fn run(lua: &Lua, runner: &Function, input: Input) -> mlua::Result<Value> {
     match input {
         Input::Check(source) => compile(&source).map(|_| Value::Nil),
         Input::Run(source, keys, arguments) => {
-            let (value, failure): (Value, Option<mlua::String>) =
+            let (value, failure): (Value, Option<mlua::LuaString>) =
                 runner.call((compile(&source)?, list(keys)?, list(arguments)?))?;
             failure.map_or(Ok(value), |text| {
                 Err(mlua::Error::runtime(text.to_string_lossy()))

@@ -32,7 +32,7 @@ pub(super) fn note(images: &Path, inputs: &[Input]) -> io::Result<()> {
     let named = Vec::from_iter(inputs.iter().filter(|input| input.path.to_str().is_some()));
     fs::write(
         images.join(LIST),
-        postcard::to_stdvec(&named).map_err(io::Error::other)?,
+        postcard::to_vec(&named).map_err(io::Error::other)?,
     )
 }
 
@@ -46,7 +46,7 @@ pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
         return Ok(());
     };
 
-    let inputs: Vec<Input> = postcard::from_bytes(&list).map_err(io::Error::other)?;
+    let inputs: Vec<Input> = postcard::from_bytes(&list).map_err(cluster::undecodable)?;
     let mut image = fs::read(images.join(FILES))?;
     for Input { path, inode, size } in &inputs {
         match fs::metadata(path) {
@@ -73,7 +73,7 @@ fn is_on_pulsar(file: &fs::Metadata) -> bool {
 
 fn hide_size(image: &mut [u8], path: &Path) {
     // Postcard and protobuf put the same length before a text.
-    let Ok(name) = postcard::to_stdvec(path.as_os_str().as_bytes()) else {
+    let Ok(name) = postcard::to_vec(path.as_os_str().as_bytes()) else {
         return;
     };
     for start in 0..image.len() {

@@ -460,7 +460,7 @@ impl<'a> Shim<'a> {
 
     fn restore(&mut self, criu: &Criu, commit: &Commit) -> io::Result<Option<Job>> {
         let (manifest, rest): (Manifest, _) =
-            postcard::take_from_bytes(&commit.manifest).map_err(io::Error::other)?;
+            postcard::take_from_bytes(&commit.manifest).map_err(cluster::undecodable)?;
         let is_last = postcard::from_bytes(rest).unwrap_or(false);
         let since = if rest.ends_with(OUTDATED_MARK) {
             Since::Revert
@@ -820,7 +820,7 @@ impl<'a> Shim<'a> {
         next_in: Option<Duration>,
     ) -> io::Result<()> {
         // Older shims ignore the flag for the last checkpoint.
-        let manifest = postcard::to_stdvec(&(&draft.manifest, must_end()))
+        let manifest = postcard::to_vec(&(&draft.manifest, must_end()))
             .map_err(io::Error::other)?
             .into();
         draft.send(

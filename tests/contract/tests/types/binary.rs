@@ -52,7 +52,7 @@ pub(crate) fn samples(source: &Source, id: &TypeId, arguments: &[Shape]) -> Vec<
         Body::Enum(variants) => {
             for (number, variant) in variants.iter().enumerate() {
                 let mut sample = Sample::new(source);
-                sample.bytes = postcard::to_stdvec(&number).unwrap();
+                sample.bytes = postcard::to_vec(&number).unwrap();
                 sample.add_fields(id, &variant.fields);
                 let fields = declared(&variant.fields);
                 samples.push((format!("{name}::{}{fields}", variant.name), sample.bytes));

@@ -132,7 +132,7 @@ fn assert_agrees<T: Serialize + DeserializeOwned>(source: &Source, root: &str) {
     for (declaration, bytes) in binary::samples(source, &id, &arguments) {
         let value: T = postcard::from_bytes(&bytes)
             .unwrap_or_else(|error| panic!("{declaration} refuses{}: {error}", hex(&bytes)));
-        let again = postcard::to_stdvec(&value).unwrap();
+        let again = postcard::to_vec(&value).unwrap();
         assert_eq!(hex(&again), hex(&bytes), "{declaration}");
     }
 }

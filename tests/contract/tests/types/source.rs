@@ -245,7 +245,9 @@ fn keyword(tokens: &[TokenTree]) -> String {
 
 fn is_only_for_tests(tokens: &[TokenTree]) -> bool {
     let mut attributes = tokens
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .take_while(|pair| is_mark(&pair[0], '#'));
     attributes.any(|pair| pair[1].to_string().replace(' ', "") == "[cfg(test)]")
 }

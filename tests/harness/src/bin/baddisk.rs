@@ -143,7 +143,8 @@ impl Orders {
 }
 
 fn everywhere(error: Errno) -> Failing {
-    Some((error, vec![0..=u64::MAX]))
+    let everywhere = 0..=u64::MAX;
+    Some((error, vec![everywhere]))
 }
 
 fn blocks_of(offset: u64, length: usize) -> Range<u64> {
@@ -308,18 +309,8 @@ impl Filesystem for Server {
         &self,
         request: &Request,
         ino: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u64>,
-        _: Option<fuser::TimeOrNow>,
-        _: Option<fuser::TimeOrNow>,
-        _: Option<std::time::SystemTime>,
+        _: fuser::SetAttr,
         handle: Option<FileHandle>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<fuser::BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {

@@ -87,7 +87,7 @@ fn must_fail(resource: Resource, applies: impl FnOnce() -> bool) -> bool {
     let calls = member.field(Field::Calls).fetch_add(1, SeqCst) + 1;
     let count = |failures: u64| (failures < get(Field::FailuresMax)).then_some(failures + 1);
     let failures = member.field(Field::Failures);
-    calls % get(Field::Period) == 0 && failures.fetch_update(SeqCst, SeqCst, count).is_ok()
+    calls % get(Field::Period) == 0 && failures.try_update(SeqCst, SeqCst, count).is_ok()
 }
 
 fn lacks(resource: Resource) -> bool {
@@ -132,6 +132,7 @@ macro_rules! replace {
     };
     (@one $name:ident ($($argument:ident: $kind:ty),*), $fails:expr, $failure:expr) => {
         #[unsafe(no_mangle)]
+        #[allow(invalid_runtime_symbol_definitions)]
         extern "C" fn $name($($argument: $kind),*) -> isize {
             static ORIGINAL: LazyLock<extern "C" fn($($kind),*) -> isize> = LazyLock::new(|| {
                 let name = concat!(stringify!($name), "\0");

@@ -198,7 +198,7 @@ impl Oracle {
             // A directory that gets another parent must be writable, because its `..` changes.
             let other =
                 target.filter(|target| flag == RenameFlag::Exchange && self.node(*target).is_dir());
-            for dir in Some(moved).filter(|_| moves_dir).into_iter().chain(other) {
+            for dir in moves_dir.then_some(moved).into_iter().chain(other) {
                 self.check(dir, WRITE)?;
             }
         }

@@ -62,7 +62,7 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
     let epoch = config.epoch;
     assert_eq!(suspects.len(), 1);
     let bytes = config
-        .append_sections(postcard::to_allocvec(&config).unwrap())
+        .append_sections(postcard::to_vec(&config).unwrap())
         .unwrap();
     let (mut read, sections): (Config, _) = postcard::take_from_bytes(&bytes).unwrap();
     read.read_sections(sections).unwrap();

@@ -4,15 +4,15 @@
 
 use super::store::{NOTHING, Store};
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, Mode, OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request,
-    TimeOrNow, WriteFlags,
+    SecurityContext, SetAttr, TimeOrNow, WriteFlags,
 };
 use parking_lot::Mutex;
 use std::ffi::OsStr;
 use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// Longer than any pause.
 const LIFETIME: Duration = Duration::from_secs(86_400);
@@ -26,7 +26,7 @@ impl Null {
         parent: INodeNo,
         name: &OsStr,
         kind: FileType,
-        mode: u32,
+        mode: Mode,
         owner: Owner,
     ) -> Result<FileAttr, Errno> {
         let mut store = self.0.lock();
@@ -90,18 +90,8 @@ impl fuser::Filesystem for Null {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _kill: bool,
         reply: ReplyAttr,
     ) {
@@ -110,15 +100,15 @@ impl fuser::Filesystem for Null {
             return reply.error(Errno::ENOENT);
         };
 
-        if let Some(size) = size {
+        if let Some(size) = changes.size {
             inode.resize(size);
         }
 
         let attr = &mut inode.attr;
-        attr.perm = mode.map_or(attr.perm, |mode| (mode & 0o7777) as u16);
-        attr.uid = uid.unwrap_or(attr.uid);
-        attr.gid = gid.unwrap_or(attr.gid);
-        if let Some(TimeOrNow::SpecificTime(time)) = mtime {
+        attr.perm = changes.mode.map_or(attr.perm, |mode| mode.bits());
+        attr.uid = changes.uid.unwrap_or(attr.uid);
+        attr.gid = changes.gid.unwrap_or(attr.gid);
+        if let Some(TimeOrNow::SpecificTime(time)) = changes.mtime {
             attr.mtime = time;
         }
         reply.attr(&LIFETIME, attr);
@@ -129,9 +119,10 @@ impl fuser::Filesystem for Null {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        mode: Mode,
+        _umask: Mode,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         entry(
@@ -145,11 +136,12 @@ impl fuser::Filesystem for Null {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        flags: OpenFlags,
         _kill: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         match self.make(parent, name, FileType::RegularFile, mode, owner) {
@@ -158,7 +150,7 @@ impl fuser::Filesystem for Null {
                 &attr,
                 Generation(0),
                 FileHandle(0),
-                caching(OpenFlags(flags)),
+                caching(flags),
             ),
             Err(e) => reply.error(e),
         }

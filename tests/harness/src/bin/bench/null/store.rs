@@ -1,7 +1,7 @@
 //! The files of the null server, in memory. The kernel has already checked permissions, types, and
 //! whether a name exists.
 
-use fuser::{Errno, FileAttr, FileType, INodeNo, Owner};
+use fuser::{Errno, FileAttr, FileType, INodeNo, Mode, Owner};
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::time::UNIX_EPOCH;
@@ -37,7 +37,7 @@ impl Default for Store {
             last_place: 0,
         };
         store
-            .add(FileType::Directory, 0o755, Owner { uid: 0, gid: 0 })
+            .add(FileType::Directory, Mode::from_bits_retain(0o755), ROOT)
             .attr
             .nlink = 1;
         store
@@ -53,14 +53,14 @@ impl Store {
     pub(super) fn add(
         &mut self,
         kind: FileType,
-        mode: u32,
-        Owner { uid, gid }: Owner,
+        mode: Mode,
+        Owner { uid, gid, .. }: Owner,
     ) -> &mut Inode {
         self.last_ino += 1;
         let attr = FileAttr {
             ino: INodeNo(self.last_ino),
             kind,
-            perm: (mode & 0o7777) as u16,
+            perm: mode.bits(),
             uid,
             gid,
             ..NOTHING
@@ -136,6 +136,12 @@ impl Store {
     }
 }
 
+const ROOT: Owner = Owner {
+    uid: 0,
+    gid: 0,
+    supplementary_gid: None,
+};
+
 /// The attributes of a missing name.
 pub(super) const NOTHING: FileAttr = FileAttr {
     ino: INodeNo(0),
@@ -166,7 +172,7 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(OsStr::new);
         let mut make = |parent, name| {
             let ino = store
-                .add(FileType::Directory, 0o755, Owner { uid: 0, gid: 0 })
+                .add(FileType::Directory, Mode::from_bits_retain(0o755), ROOT)
                 .attr
                 .ino;
             store.link(ino, parent, name).unwrap().ino
