@@ -158,6 +158,10 @@ impl Bitmap {
         self.dirty.extend(blocks);
     }
 
+    pub(crate) fn is_dirty(&self) -> bool {
+        !self.dirty.is_empty()
+    }
+
     /// Returns the blocks that the caller must write: (number in the bitmap, contents).
     pub(crate) fn take_dirty(&mut self) -> Vec<(u32, Bytes)> {
         let encode = |block: u32| {

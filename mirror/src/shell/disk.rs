@@ -686,7 +686,7 @@ impl Disk {
         let _one_at_a_time = self.checkpointing.lock().await;
         let end = {
             let core = self.core.lock();
-            if core.log().used() == 0 && core.dirty() == (0, 0) {
+            if core.log().used() == 0 && core.dirty() == (0, 0) && !core.has_dirty_bitmap() {
                 return Ok(());
             }
             core.log().head().sequence

@@ -34,6 +34,11 @@ impl DiskCore {
         (self.overlay.len(), self.tags_dirty)
     }
 
+    /// Whether bits are not home yet. Mended ones have no record in the log.
+    pub(crate) fn has_dirty_bitmap(&self) -> bool {
+        self.bitmap.is_dirty()
+    }
+
     /// Whether a checkpoint is due because many tag blocks are dirty.
     pub(crate) fn tags_crowded(&self) -> bool {
         self.tags_dirty > self.tags_max / 2
