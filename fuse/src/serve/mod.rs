@@ -20,6 +20,7 @@ use crate::mount;
 use crate::mount_state::Fact;
 use crate::outlive::InheritedMount;
 use crate::requests::context::OnLoss;
+use cluster::BoxFuture;
 use fs::{AccessTimes, FileSystem, Ino};
 use mounts::Mounts;
 use std::collections::BTreeSet;
@@ -70,10 +71,12 @@ impl Server {
     }
 
     /// Writes back what programs have stored in shared mappings, on all mounts.
-    pub async fn write_back_stores(&self) {
-        for mount in self.mounts.all() {
-            mount.write_back_stores().await;
-        }
+    pub fn write_back_stores(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            for mount in self.mounts.all() {
+                mount.write_back_stores().await;
+            }
+        })
     }
 
     /// The programs that write or run these files through any mount. This can block.
