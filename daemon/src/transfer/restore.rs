@@ -172,6 +172,16 @@ impl Opened {
         report
     }
 
+    /// Makes all kernels check permissions against the restored owners of these inodes.
+    async fn announce_owners(&self, reowned: &[fs::Ino], meter: &Meter) {
+        let notices = self.node.notices();
+        for (done, ino) in (0..).zip(reowned) {
+            meter.set("announcing new owners", done, reowned.len() as u64);
+            notices.heed(ino.object()).await;
+            notices.tell(ino.object()).await;
+        }
+    }
+
     /// Without a guard, this only plans.
     async fn restore_while(
         &self,
@@ -252,12 +262,7 @@ impl Opened {
             guard.outcome = RestoreEnd::Finished;
         }
 
-        let notices = self.node.notices();
-        for (done, ino) in (0..).zip(&restored.reowned) {
-            meter.set("announcing new owners", done, restored.reowned.len() as u64);
-            notices.heed(ino.object()).await;
-            notices.tell(ino.object()).await;
-        }
+        self.announce_owners(&restored.reowned, meter).await;
 
         let failures = restored.failures.iter().map(|(path, why)| FlawedFile {
             path: show_path(&path.0),
