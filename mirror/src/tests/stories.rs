@@ -366,9 +366,9 @@ async fn the_other_copy_repairs_a_flipped_bit() {
             other => panic!("{other:?}"),
         })
         .collect();
-    // The error has failed the whole run, which the client rewrites from the other copy. That
-    // copy lacks block 8.
-    let rewritten = (0..300).filter(|index| *index != 8);
+    // The error has failed the whole first request, whose blocks the client rewrites from the other
+    // copy. That copy lacks block 8.
+    let rewritten = (0..crate::message::READ_BLOCKS_MAX as u32).filter(|index| *index != 8);
     assert_eq!(repaired, Vec::from_iter(rewritten.map(|index| (index, 1))));
 
     home(&world).await;
