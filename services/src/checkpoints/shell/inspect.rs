@@ -143,7 +143,7 @@ impl Bounds<'_> {
         &self,
         first: i32,
         criu: Option<i32>,
-        lock_on: fn(&Path) -> Option<Option<bool>>,
+        lock_on: fn(&Path) -> Option<Held>,
     ) -> io::Result<Findings> {
         let all = processes()?;
         if let Some((name, _)) = all
@@ -176,16 +176,23 @@ impl Bounds<'_> {
 
                 if !self.has(&path) {
                     self.inspect_outside(pid, fd, &entry.path(), &path, &mut found)?;
-                } else if seen.insert(path.clone()) {
-                    match lock_on(&entry.path()) {
-                        Some(_) if own.len() > 1 => {
-                            return refuse(format!(
-                                "it has several processes, and a lock on {path:?}"
-                            ));
-                        }
-                        Some(Some(is_exclusive)) => found.locks.push(Lock { fd, is_exclusive }),
-                        _ => {}
+                    continue;
+                }
+                if !seen.insert(path.clone()) {
+                    continue;
+                }
+
+                match lock_on(&entry.path()) {
+                    Some(Held::Range) => {
+                        return refuse(format!("it has a lock of fcntl on {path:?}"));
                     }
+                    Some(_) if own.len() > 1 => {
+                        return refuse(format!("it has several processes, and a lock on {path:?}"));
+                    }
+                    Some(Held::Flock { is_exclusive }) => {
+                        found.locks.push(Lock { fd, is_exclusive });
+                    }
+                    None => {}
                 }
             }
         }
@@ -298,25 +305,33 @@ impl Bounds<'_> {
     }
 }
 
-/// Finds a lock on a file. For one of `flock`, the result says whether it is exclusive.
-fn lock_on(link: &Path) -> Option<Option<bool>> {
+/// A lock on a file.
+enum Held {
+    Flock {
+        is_exclusive: bool,
+    },
+    /// A lock of `fcntl`. Only its own process could take it again.
+    Range,
+}
+
+fn lock_on(link: &Path) -> Option<Held> {
     let open = || {
         fs::metadata(link)
             .ok()
             .filter(|file| file.is_file() || file.is_dir())
             .and_then(|_| File::open(link).ok())
     };
+    let whole = rustix::process::Flock::from(rustix::process::FlockType::WriteLock);
+    if let Ok(Some(_)) = rustix::process::fcntl_getlk(open()?, &whole) {
+        return Some(Held::Range);
+    }
+
     let is_refused = |mode| {
         open().is_some_and(|file| {
             matches!(Flock::lock(file, mode), Err((_, nix::Error::EWOULDBLOCK)))
         })
     };
-    if is_refused(FlockArg::LockExclusiveNonblock) {
-        return Some(Some(is_refused(FlockArg::LockSharedNonblock)));
-    }
-
-    let whole = rustix::process::Flock::from(rustix::process::FlockType::WriteLock);
-    rustix::process::fcntl_getlk(open()?, &whole)
-        .ok()?
-        .map(|_| None)
+    is_refused(FlockArg::LockExclusiveNonblock).then(|| Held::Flock {
+        is_exclusive: is_refused(FlockArg::LockSharedNonblock),
+    })
 }

@@ -563,3 +563,22 @@ fn a_connection_survives_ten_deaths() {
         );
     }
 }
+
+/// The restored program would go on writing, while another one could take its lock.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn checkpoints_drop_no_fcntl_lock() {
+    if !has_criu() {
+        return;
+    }
+
+    let cluster = with_network();
+    sh(cluster.dir(), "mkdir n1/job");
+    let program = "import fcntl, time; file = open('data', 'w'); fcntl.lockf(file, fcntl.LOCK_EX); \
+                   time.sleep(999)";
+    let options = format!("job --dir {}/n1/job --keep 1s", cluster.dir().display());
+    let said = add(&cluster, &options, "/usr/bin/python3", program);
+
+    assert!(said.contains("it has a lock of fcntl on"), "{said}");
+    assert!(service(&cluster, 2, "job")["checkpoint_at"].is_null());
+}
