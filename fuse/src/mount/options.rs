@@ -19,6 +19,8 @@ pub struct MountOptions {
     /// Whether the list has `dirsync`. Only the daemon gets that option: FUSE ignores the kernel's
     /// flag, and neither a remount nor a further mount could set it.
     pub is_dirsync: bool,
+    /// Whether the list has `nosharecache`, which asks for a mount with a cache of its own.
+    pub is_separate: bool,
 }
 
 /// An unknown mount option.
@@ -52,6 +54,7 @@ impl Default for MountOptions {
             is_for_old_daemon: false,
             is_read_only_at_first: false,
             is_dirsync: false,
+            is_separate: false,
         }
     }
 }
@@ -84,6 +87,7 @@ impl MountOptions {
         let mut flags = MsFlags::empty();
         let mut labels = Vec::new();
         let mut is_dirsync = false;
+        let mut is_separate = false;
         for option in split_options(list) {
             match option {
                 "ro" => flags.insert(MsFlags::MS_RDONLY),
@@ -95,6 +99,8 @@ impl MountOptions {
                 "noexec" => flags.insert(MsFlags::MS_NOEXEC),
                 "exec" => flags.remove(MsFlags::MS_NOEXEC),
                 "dirsync" => is_dirsync = true,
+                "nosharecache" => is_separate = true,
+                "sharecache" => is_separate = false,
                 // No mount can make every write durable at once, so "sync" is refused.
                 "async" => {}
                 "noatime" => flags.insert(MsFlags::MS_NOATIME),
@@ -157,6 +163,7 @@ impl MountOptions {
             is_for_old_daemon: false,
             is_read_only_at_first: false,
             is_dirsync,
+            is_separate,
         })
     }
 

@@ -303,14 +303,9 @@ pub(crate) fn wait_events(cluster: &RealCluster, word: &str) -> Vec<String> {
     }
 }
 
-/// Gives the first node a mount on `second` with a cache of its own, as older versions have made
-/// them. The helper does so if sharing would make a read-only bind writable.
+/// Gives the first node a mount on `second` with a cache of its own.
 pub(crate) fn mount_separately(cluster: &RealCluster) {
-    let line = format!(
-        "mkdir bound; mount --bind n1 bound; mount -i -o remount,ro bound
-        '{}' --config state/n1/pulsar.toml mount dev second 2>&1 | grep 'would become writable'
-        mount -i -o remount,rw bound; umount bound; test ! n1 -ef second",
-        cluster.program().display()
-    );
-    sh(cluster.dir(), &line);
+    let second = cluster.dir().join("second").display().to_string();
+    pulsar(cluster, 1, &["mount", "dev", &second, "-o", "nosharecache"]);
+    sh(cluster.dir(), "test ! n1 -ef second");
 }

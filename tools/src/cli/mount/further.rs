@@ -1,6 +1,7 @@
 //! Lets a further mount of a file system share the kernel's cache with the node's earlier one.
 //!
-//! Invariant: a mount that cannot share still succeeds, with a cache of its own and a warning.
+//! Invariant: a writable mount that cannot share is refused, unless it has `nosharecache`. Through
+//! two caches, `mv` takes one file for two, and deletes it.
 //!
 //! Excludes: the record of such mounts (the daemon).
 
@@ -63,6 +64,9 @@ pub(super) fn mount(
     if Source::of(name).snapshot.is_some() || services::is_reserved(name) {
         return Ok(false);
     }
+    if options.parsed.is_separate {
+        return Ok(false);
+    }
 
     let what = || format!("cannot mount {name} on {}", dir.display());
     let fuse = fuse::open_fuse().context(what)?;
@@ -78,10 +82,7 @@ pub(super) fn mount(
     let shared = match prepare(fuse, source, options) {
         Ok(Some(shared)) => shared,
         Ok(None) => return Ok(false),
-        Err(why) => {
-            warn(name, &why.message);
-            return Ok(false);
-        }
+        Err(why) => return refuse_writable(name, options, &why.message).map(|()| false),
     };
 
     let namespace = args.namespace.as_deref();
@@ -101,7 +102,7 @@ pub(super) fn mount(
         .as_ref()
         .is_err_and(|e| e.raw_os_error() == Some(libc::EPERM))
     {
-        warn(name, "this process lacks CAP_DAC_READ_SEARCH");
+        refuse_writable(name, options, "this process lacks CAP_DAC_READ_SEARCH")?;
         return Ok(false);
     }
     attached.context(what)?;
@@ -115,11 +116,14 @@ pub(super) fn mount(
     Ok(true)
 }
 
-fn warn(name: &str, why: &str) {
-    tell!(
-        "mount.pulsarfs: warning: this mount cannot share the cache of this node's earlier \
-         mount of {name} ({why}). Shared mappings and 'mv' can lose data across the two, \
-         so use each file through only one"
+fn refuse_writable(name: &str, options: &MountOptions, why: &str) -> Outcome<()> {
+    if options.parsed.is_read_only() {
+        return Ok(());
+    }
+    bail!(
+        "this mount cannot share the cache of this node's earlier mount of {name} ({why}), and \
+         'mv' from one to the other could delete a file. Use 'mount --bind' or the option ro. If \
+         each file is used through only one of the two, add the option nosharecache"
     );
 }
 

@@ -301,8 +301,7 @@ fn a_remount_needs_no_fstab() {
         r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
         mkdir m root; '{}' install --root root >&2; ln -s /bin/false root/usr/sbin/mount.fuse
         mount -n --bind root/usr/sbin /sbin; mount -n -t tmpfs none /run
-        mount -i -o remount,ro n1
-        mount -t pulsarfs -o acl dev m >&2; trap 'umount -i m' EXIT
+        mount -t pulsarfs -o acl,nosharecache dev m >&2; trap 'umount -i m' EXIT
         mount -o remount,ro m
         findmnt -no FSTYPE,OPTIONS --mountpoint "$PWD/m" | cut -d, -f1"#,
         cluster.program().display()
@@ -544,6 +543,25 @@ fn status_notes_a_second_mount() {
 
     sh(dir, "umount second");
     soon("the end of the note", || !has_note());
+}
+
+/// Sharing would make a read-only bind writable.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_separate_writable_mount_is_refused() {
+    let cluster = single();
+    let dir = cluster.dir();
+    let _trees = ["bound", "second"].map(|name| Tree(dir.join(name)));
+    sh(
+        dir,
+        "mkdir bound second; mount --bind n1 bound; mount -i -o remount,ro bound",
+    );
+
+    let second = dir.join("second").display().to_string();
+    let mount = ["mount", "dev", &second];
+    crate::common::refused(&cluster, 1, &mount, "would become writable");
+    sh(dir, "! mountpoint second");
+    sh(dir, "mount -i -o remount,rw bound");
 }
 
 /// The script that stops the pods of k3s runs `umount -f` on each of their binds.

@@ -4,14 +4,14 @@
 use harness::cluster::{Options, RealCluster, sh};
 
 /// Runs shell commands beside `plain`, a mount of node 3. It gets no loop device, because it has a
-/// mount namespace of its own, and cannot share the superblock of `n3` while that is read-only.
+/// mount namespace and a superblock of its own.
 #[track_caller]
 fn beside_plain_mount(cluster: &RealCluster, lines: &str) {
     let script = format!(
         r#"pulsar='{}'
         on() {{ node=$1; shift; "$pulsar" --config "state/n$node/pulsar.toml" "$@"; }}
         dev() {{ "$pulsar" dev "$@" --dir "$PWD"; }}
-        mkdir -p plain; mount -i -o remount,ro n3; on 3 mount dev plain; mount -i -o remount,rw n3
+        mkdir -p plain; on 3 mount dev plain -o nosharecache
         trap 'umount plain' EXIT
         grep -F "$PWD/plain fuse.pulsarfs" /proc/mounts
         {lines}"#,
