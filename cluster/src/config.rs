@@ -44,6 +44,7 @@ mod lapses;
 mod level;
 mod limit_kinds;
 mod lost_blocks;
+mod mappings;
 mod moves;
 mod needs;
 mod nodes;
@@ -190,6 +191,9 @@ pub struct Config {
     /// See [`Config::event_period`].
     #[serde(skip)]
     pub events: VecMap<FsId, EventPeriod>,
+    /// The file systems with the setting `mappings=shared`.
+    #[serde(skip)]
+    pub shared_mappings: VecSet<FsId>,
     /// See [`Config::may_have_holes`].
     #[serde(skip)]
     pub unchecked_mirrors: VecSet<MirrorId>,

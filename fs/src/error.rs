@@ -72,6 +72,9 @@ pub enum FsError {
     /// EBUSY: the object is in use.
     #[error("busy")]
     Busy,
+    /// ETXTBSY: a program runs the file that is to be written, or writes the file that is to run.
+    #[error("the file is a running program, or is being written")]
+    TextBusy,
     /// EAGAIN: the operation lost too many races with others. The caller can retry it.
     #[error("try again")]
     Again,
@@ -91,6 +94,9 @@ pub enum FsError {
     /// it was killed. Or its node has lost the tenancy of the directory.
     #[error("the program may no longer change the file system")]
     Refused,
+    /// EIO: a store into a mapping has changed a byte that another node has changed too.
+    #[error("two nodes have changed the same bytes")]
+    Conflict,
     /// EIO: a structure on disk is damaged.
     #[error("damaged structure in block {block}: {what}; run fsck")]
     Corrupt {
@@ -154,6 +160,7 @@ impl FsError {
             FsError::TooBig => libc::E2BIG,
             FsError::NotSupported => libc::EOPNOTSUPP,
             FsError::Busy => libc::EBUSY,
+            FsError::TextBusy => libc::ETXTBSY,
             FsError::OverQuota => libc::EDQUOT,
             FsError::CrossesBorder => libc::EXDEV,
             FsError::Again | FsError::NeedsShare(_) => libc::EAGAIN,
@@ -161,9 +168,11 @@ impl FsError {
             FsError::Interrupted => libc::EINTR,
             FsError::Stale => libc::ESTALE,
             FsError::ReadOnly => libc::EROFS,
-            FsError::Refused | FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(_) => {
-                libc::EIO
-            }
+            FsError::Refused
+            | FsError::Conflict
+            | FsError::Corrupt { .. }
+            | FsError::TooNew(_)
+            | FsError::Disk(_) => libc::EIO,
         }
     }
 }

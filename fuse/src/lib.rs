@@ -10,6 +10,7 @@
 //! | `requests` | answers the kernel, with one file for each kind of request |
 //! | `loss_guard` | blocks the programs that have lost changes |
 //! | `mappings`, `event_state` | the tables of shared mappings, and those of events |
+//! | `helper` | a process that makes calls through the mount |
 //! | `kernel`, `handles` | keep the kernel's caches coherent; the table of open files |
 //! | `mount_state` | the facts that the next daemon needs, in shared memory |
 //! | `activity` | counts the requests of each process while `pulsar top` runs |
@@ -20,6 +21,7 @@ mod caller;
 mod echo;
 mod event_state;
 mod handles;
+mod helper;
 mod kernel;
 mod loss_guard;
 mod mappings;
@@ -34,6 +36,7 @@ pub use activity::{BusyFile, ProcessActivity, ProcessName, Recording, RequestCou
 pub use caller::{DRIVER_NAME, IsService, Reliance, ReliantProgram};
 pub use echo::program as echo_program;
 pub use event_state::counters::EventReport;
+pub use helper::program as helper_program;
 pub use kernel::Lifetime;
 pub use kernel::own_fds::{another_descriptor, join_connection};
 pub use kernel::unanswered::Unanswered;
@@ -50,4 +53,5 @@ pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{EndedMount, HeldRequests, InheritedMount, OldTables};
 pub use requests::context::{EnableFlags, OnLoss};
 pub use requests::hidden_root::HiddenRoot;
+pub use requests::sharing::{OnRefusedOpen, RefusedOpen, SharesMappings};
 pub use serve::{Delay, MountHandle, ServeOptions, Server, serve};

@@ -142,6 +142,7 @@ impl Node {
 
         let locks = sld::Locks::resume(cluster.clone(), locks, host.grant_store(), planted);
         let notices = sld::Notices::start(cluster.clone());
+        notices.defer_answers(open.iter().copied().collect());
         let node = Arc::new(Node {
             locks,
             notices,

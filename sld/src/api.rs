@@ -652,7 +652,8 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     fn set_open(&self, object: ObjectId, open: bool);
 
     /// Whether another node has the object open. `None` if that is not known yet, because a node
-    /// has just joined or come back. The caller must hold the object's token exclusively.
+    /// has just joined or come back. The caller must hold the object's token. Under a shared one,
+    /// only those opens surely count that a node has made under the exclusive token.
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
 
     /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
@@ -701,6 +702,12 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// `open_watched`.
     fn close_watched(&self, object: ObjectId) -> bool {
         self.set_open(object, false);
+        false
+    }
+
+    /// Whether this node has the exclusive token, and knows that no other has the object open. The
+    /// caller needs no token.
+    fn is_open_only_here(&self, _object: ObjectId) -> bool {
         false
     }
 

@@ -26,7 +26,7 @@ pub use api::{
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    AbsencePeers, Claim, Feed, Feeds, Follower, Forfeit, Heed, LockUse, Locks, LostLocks, Notices,
-    Options, PolledLock, Polling, Promise, PulsarDisk, Recall, ReleaseError, Return, SavedLocks,
-    Sld, Status,
+    AbsencePeers, Answerer, Claim, Feed, Feeds, FileUse, Follower, Forfeit, Heed, LockUse, Locks,
+    LostLocks, Notices, Options, PolledLock, Polling, Promise, PulsarDisk, Question, Recall,
+    ReleaseError, Return, SavedLocks, Sld, Status, Storer,
 };

@@ -446,6 +446,7 @@ impl Config {
         self.retention.remove(&id);
         self.reverts.remove(&id);
         self.events.remove(&id);
+        self.shared_mappings.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();

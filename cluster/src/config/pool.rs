@@ -165,6 +165,8 @@ pub enum PoolCommand {
     /// These nodes know [`Level::GUARDS`]. The cluster has it from now on, unless it has other
     /// nodes.
     EnableGuards(VecSet<NodeId>),
+    /// Lets several nodes store into the mappings of one file, or not. It needs [`Level::GUARDS`].
+    ShareMappings(FsId, bool),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -411,6 +413,7 @@ impl Config {
             PoolCommand::GiveUpDisk(disk) => self.give_up_disk(*disk, Fallback::TrustedCopies)?,
             PoolCommand::AcceptLoss(lost) => self.accept_loss(*lost)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
+            PoolCommand::ShareMappings(fs, are_shared) => self.share_mappings(*fs, *are_shared)?,
             PoolCommand::HolesFilled(mirrors) => self.note_holes_filled(mirrors),
             PoolCommand::LostBlocks(changes) => self.change_lost_blocks(changes)?,
             PoolCommand::StandIns(command) => self.change_stand_ins(command)?,

@@ -36,6 +36,7 @@ const SCOPES: u32 = 33;
 const RESTORES: u32 = 40;
 const LAPSES: u32 = 44;
 const LIMIT_KINDS: u32 = 47;
+const SHARED_MAPPINGS: u32 = 48;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -92,6 +93,9 @@ impl Config {
         }
         if !self.events.is_empty() {
             tagged.insert(EVENTS, postcard::to_vec(&self.events)?);
+        }
+        if !self.shared_mappings.is_empty() {
+            tagged.insert(SHARED_MAPPINGS, postcard::to_vec(&self.shared_mappings)?);
         }
         if !self.unchecked_mirrors.is_empty() {
             let mirrors = postcard::to_vec(&self.unchecked_mirrors)?;
@@ -224,6 +228,7 @@ impl Config {
             ROLLBACKS => self.rollbacks = postcard::from_bytes(section)?,
             REVERTS => self.reverts = postcard::from_bytes(section)?,
             EVENTS => self.events = postcard::from_bytes(section)?,
+            SHARED_MAPPINGS => self.shared_mappings = postcard::from_bytes(section)?,
             UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(section)?,
             OLDER_COPIES => self.older_copies = postcard::from_bytes(section)?,
             LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(section)?,

@@ -14,13 +14,15 @@
 //!
 //! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), data that goes before
 //! its operation (`early`), overwrites that get new blocks (`relocate`), reserved blocks on a full
-//! disk (`reserved`), attributes other than size and times, access checks (the kernel makes them).
+//! disk (`reserved`), stores beyond a quota (`overdraft`), attributes other than size and times,
+//! access checks (the kernel makes them).
 
 mod beyond;
 mod copy;
 mod early;
 mod free_space;
 mod old_blocks;
+mod overdraft;
 mod parts;
 mod point_back;
 mod put;
@@ -79,8 +81,13 @@ pub struct Terms<'a> {
     /// Returns whether the change is still allowed.
     pub allowed: Allowed<'a>,
     /// Returns whether others may have changed the file since the kernel got the pages that it
-    /// writes back. The operation asks only if a page lacks its twin.
+    /// writes back. The operation asks only if a page lacks its twin, or has a conflict.
     pub is_contested: &'a (dyn Fn(&Attributes) -> bool + Sync),
+    /// Refuses a page in which a program has changed a byte that another node has changed too.
+    pub refuses_conflicts: bool,
+    /// Returns whether the write may exceed a quota, and use the reserve. The operation asks only
+    /// if it lacks the space for a hole.
+    pub may_overdraw: Allowed<'a>,
 }
 
 impl Terms<'static> {
@@ -91,6 +98,8 @@ impl Terms<'static> {
         is_in_group: &|_| true,
         allowed: &|| true,
         is_contested: &|_| false,
+        refuses_conflicts: false,
+        may_overdraw: &|| false,
     };
 }
 

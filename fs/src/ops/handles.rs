@@ -21,6 +21,16 @@ pub struct OpenFlags {
     pub append: bool,
 }
 
+/// An inode that this node has just opened.
+#[derive(Clone, Copy, Debug)]
+pub struct Opened {
+    /// Its attributes at that moment.
+    pub attributes: Attributes,
+    /// If false, no other node has it open for writing. After an open for writing, no other node
+    /// has it open at all.
+    pub may_be_shared: bool,
+}
+
 /// The inodes that this node has open, with the number of opens.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Opens {
@@ -286,11 +296,22 @@ impl FileSystem {
 
     /// Opens an inode (a file or a directory). It lives until it is closed, with or without a name.
     pub fn open(&self, ino: Ino, flags: OpenFlags) -> BoxFuture<'_, Result<Attributes>> {
+        Box::pin(async move { Ok(self.again(|| self.try_open(ino, flags)).await?.attributes) })
+    }
+
+    /// Like `open`, and tells of the opens on other nodes.
+    pub fn open_beside_others(&self, ino: Ino, flags: OpenFlags) -> BoxFuture<'_, Result<Opened>> {
         Box::pin(async move { self.again(|| self.try_open(ino, flags)).await })
     }
 
-    async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
-        let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
+    async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Opened> {
+        // The exclusive token tells a writer of all other opens, and each later opener of this one.
+        let mode = if flags.write {
+            Mode::Exclusive
+        } else {
+            Mode::Shared
+        };
+        let _tokens = self.tokens(&[(ino.object(), mode)]).await?;
         let inode = self.load_stored(Source::disk(self.disk()), ino).await?;
         // The opener would read zeros. The restore of an older version leaves the flag on a file
         // with a name.
@@ -315,7 +336,10 @@ impl FileSystem {
         if inode.flags() & RESIDUE != 0 {
             self.found_tail(ino);
         }
-        Ok(inode.attributes())
+        Ok(Opened {
+            attributes: inode.attributes(),
+            may_be_shared: self.disk.open_elsewhere(ino.object()) != Some(false),
+        })
     }
 
     /// Counts one more open of an inode. The caller must hold the inode's token.

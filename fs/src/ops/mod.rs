@@ -77,7 +77,7 @@ pub mod xattr;
 pub use access::{AccessPolicy, AccessTimes};
 pub use attributes::{Permit, SetAttributes, SetTime};
 pub use flags::Flags;
-pub use handles::{OpenFlags, Opens};
+pub use handles::{OpenFlags, Opened, Opens};
 pub use list::{AFTER_DOTS, BATCH as LIST_BATCH, Detail, DirEntry};
 pub use lookup::{Intent, StatFs};
 pub use make::NewNode;

@@ -56,6 +56,19 @@ impl Twin {
         }
     }
 
+    /// Whether a program has changed a byte in the page `new` that has changed in the file too.
+    /// Equal values count, because two nodes may have added one to the same counter.
+    fn has_conflict(&self, new: &[u8], old: &[u8]) -> bool {
+        if self.bytes.starts_with(old) {
+            return false;
+        }
+        let lost = self.lost.as_deref().unwrap_or_default();
+        let bytes = new.iter().zip(&self.bytes).zip(old).take(self.truncated_at);
+        bytes
+            .enumerate()
+            .any(|(at, ((new, twin), old))| new != twin && old != twin && lost.get(at) != Some(old))
+    }
+
     /// Applies the changes that programs have made in the page `new` to `old`, the current contents
     /// of the file.
     fn merge(&self, new: &[u8], old: &[u8]) -> Bytes {
@@ -157,6 +170,20 @@ impl Payload {
     /// Whether any block has a twin, so that not all bytes are written.
     pub(super) fn has_twins(&self) -> bool {
         self.twins.iter().any(Option::is_some)
+    }
+
+    /// Whether `merge` with the same arguments would overwrite a change that the pages lack.
+    pub(super) fn has_conflict(&self, at: u64, len: u64, old: &Payload) -> bool {
+        (0..len).step_by(BLOCK_SIZE).any(|position| {
+            let len = (len - position).min(BLOCK_SIZE as u64);
+            let index = ((at + position) / BLOCK_SIZE as u64) as usize;
+            self.twins
+                .get(index)
+                .and_then(Option::as_ref)
+                .is_some_and(|twin| {
+                    twin.has_conflict(&self.piece(at + position, len), &old.piece(position, len))
+                })
+        })
     }
 
     /// Merges `len` bytes of this payload, from `at` on, with the current contents `old`. `at` must
@@ -336,6 +363,22 @@ mod tests {
             &Payload::new(0, &old[2 * BLOCK_SIZE..]),
         );
         assert!(later.piece(0, later.len()) == right[2 * BLOCK_SIZE..]);
+    }
+
+    #[test]
+    fn only_twice_changed_bytes_conflict() {
+        let twin = Twin::new(Bytes::from_static(b"...."));
+        assert!(!twin.has_conflict(b"S...", b"..o."));
+        assert!(twin.has_conflict(b"S...", b"o..."));
+        assert!(twin.has_conflict(b"1...", b"1..."));
+
+        let truncated = Twin {
+            truncated_at: 2,
+            ..twin.clone()
+        };
+        assert!(!truncated.has_conflict(b"..S.", b"..\0\0"));
+        let lost = Some(Bytes::from_static(b"o..."));
+        assert!(!Twin { lost, ..twin }.has_conflict(b"S...", b"o..."));
     }
 
     #[test]

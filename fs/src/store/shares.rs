@@ -104,6 +104,20 @@ impl State {
         Ok(is_covered.then_some(changes))
     }
 
+    /// By how many blocks the fullest account of a demand exceeds its limit, as far as this node
+    /// knows.
+    pub(crate) fn overdraft(&self, demand: &Demand) -> i64 {
+        let terms = |who| self.accounts.get(&who).and_then(|local| local.terms);
+        let changes = demand.changes(|project| Some(terms(Who::Project(project))?.1));
+        let known = changes
+            .into_iter()
+            .flatten()
+            .filter_map(|(who, _)| terms(who));
+        known
+            .map(|(free_space, _)| -free_space.blocks)
+            .fold(0, i64::max)
+    }
+
     pub(crate) fn has_refused(&self, who: Who) -> bool {
         self.refused
             .get(&who)

@@ -353,6 +353,11 @@ impl Thread {
         Place::of(self.0, SHORTLY).await.is_some_and(Place::stats)
     }
 
+    /// Whether `/proc` shows the thread outside any call, where only a page fault can wait.
+    pub(crate) async fn faults(self) -> bool {
+        Place::of(self.0, PERHAPS).await == Some(Place::Nowhere)
+    }
+
     /// Whether `/proc` shows the thread in a write.
     pub(crate) async fn writes(self) -> bool {
         Place::of(self.0, PERHAPS).await.is_some_and(Place::writes)

@@ -18,6 +18,7 @@
 
 pub(crate) mod library;
 pub(crate) mod turns;
+pub(crate) mod users;
 
 pub(crate) use crate::mount_state::handle_bits::{
     is_direct, is_synchronous, is_unnoticed, number, reads, reads_and_writes,
@@ -34,6 +35,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use turns::Turns;
+use users::Users;
 
 /// The numbers of handles begin at a new multiple of this after each crash.
 const PER_CRASH: u64 = 1 << 40;
@@ -52,6 +54,7 @@ pub(crate) struct Handles {
     noted_locks: Mutex<HashMap<(u64, u64), HashSet<Claim>>>,
     /// It follows `noted_locks`.
     pub(crate) turns: Turns,
+    pub(crate) users: Users,
     mount_state: Arc<MountState>,
 }
 
@@ -83,6 +86,7 @@ impl Drop for Writing<'_> {
 impl Handles {
     pub(crate) fn new(mount_state: Arc<MountState>) -> Handles {
         Handles {
+            users: Users::new(&mount_state),
             mount_state,
             ..Handles::default()
         }
@@ -103,6 +107,13 @@ impl Handles {
             match *fact {
                 Fact::Open { handle, node } => self.add(FileHandle(handle), node),
                 Fact::Owner { handle, owner } => self.locked(FileHandle(handle), LockOwner(owner)),
+                Fact::Runs { node, handle }
+                    if self.mount_state.has(Fact::Open { handle, node }) =>
+                {
+                    self.users.started(node, FileHandle(handle));
+                }
+                // A daemon that does not know this fact has closed the file.
+                Fact::Runs { .. } => self.mount_state.erase(*fact),
                 Fact::Failed { handle } => {
                     self.failed.lock().insert(handle);
                 }
@@ -254,6 +265,7 @@ impl Handles {
         let Some(node) = self.files.lock().remove(&handle.0) else {
             return false;
         };
+        self.users.released(node, handle);
         self.mount_state.erase(Fact::Open {
             handle: handle.0,
             node,

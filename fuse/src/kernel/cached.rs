@@ -1167,6 +1167,15 @@ impl KernelCache {
         })
     }
 
+    /// Whether this mount has had an inode's token since a moment, and no other mount has changed
+    /// the inode.
+    pub(crate) fn is_unrevoked_since(&self, ino: u64, start: Moment) -> bool {
+        let shard = self.shard(ino).lock();
+        shard
+            .get(&ino)
+            .is_some_and(|inode| inode.revoked <= start.0)
+    }
+
     /// Whether the kernel knows the inode.
     pub(crate) fn contains(&self, ino: u64) -> bool {
         self.shard(ino).lock().inodes.contains_key(&ino)

@@ -8,12 +8,13 @@
 //!
 //! Excludes: which requests are left (`quiescer`), and how the successor reads them (`resume`).
 
-use fuser::{FileHandle, INodeNo, LockOwner, LockType, Request, RequestId};
+use fuser::{FileHandle, INodeNo, LockOwner, LockType, OpenFlags, Request, RequestId};
 use nix::libc;
 use serde::{Deserialize, Serialize};
 use sld::locks::{LockRange, LockSpace};
 
 const FUSE_GETATTR: u32 = 3;
+const FUSE_OPEN: u32 = 14;
 const FUSE_SETLK: u32 = 32;
 const FUSE_SETLKW: u32 = 33;
 const FUSE_INTERRUPT: u32 = 36;
@@ -89,6 +90,12 @@ impl Unanswered {
         handle: Option<FileHandle>,
     ) -> Unanswered {
         Unanswered::attributes(FUSE_STATX, request, node, handle)
+    }
+
+    /// An open that waits for the stores of another node.
+    pub(crate) fn open(request: &Request, node: INodeNo, flags: OpenFlags) -> Unanswered {
+        let arguments = [pair(flags.0.cast_unsigned(), 0), 0, 0, 0, 0, 0];
+        Unanswered::of(FUSE_OPEN, request, node, arguments)
     }
 
     /// A request that waits for a lock. Without `waits`, it can still wait for its turn.

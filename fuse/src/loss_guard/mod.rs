@@ -314,11 +314,15 @@ impl LossGuard {
         self.mappers.lock().of(ino.0).next().is_some()
     }
 
-    pub(super) fn has_living_mapper(&self, ino: Ino) -> bool {
+    /// A living process that may store into the pages of a file.
+    pub(super) fn living_mapper(&self, ino: Ino) -> Option<Thread> {
         let mappers = Vec::from_iter(self.mappers.lock().of(ino.0));
-        mappers
-            .iter()
-            .any(|(mapper, _)| Thread(mapper.process).fate().may_live())
+        let mut processes = mappers.iter().map(|(mapper, _)| Thread(mapper.process));
+        processes.find(|process| process.fate().may_live())
+    }
+
+    pub(super) fn has_living_mapper(&self, ino: Ino) -> bool {
+        self.living_mapper(ino).is_some()
     }
 
     /// Takes a mapped file's time of change, before or after a change by this node. The first time

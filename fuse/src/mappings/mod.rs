@@ -27,21 +27,33 @@ use fs::ops::data::{FileData, Payload, Twin};
 use fuser::FileHandle;
 use page_twins::Twins;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The shared mappings of one mount. `node` is always the kernel's number of a file.
 #[derive(Debug)]
 pub(crate) struct Mappings {
-    /// By file: the handles that allow shared mappings.
-    mappable: Mutex<HashMap<u64, BTreeSet<u64>>>,
+    mappable: Mutex<HashMap<u64, Mappable>>,
+    mount_state: Arc<MountState>,
     twins: Twins,
     foreign_changes: ForeignChanges,
     /// Whether the mount refuses the pages that would have to wait, because the daemon stops.
     refuses_writeback: watch::Sender<bool>,
+}
+
+/// A file that programs can map for writing.
+#[derive(Debug, Default)]
+struct Mappable {
+    /// The handles that allow it, each with the time of its open.
+    handles: BTreeMap<u64, Instant>,
+    /// The kernel has written a page back, and no program has synced the file since.
+    has_stores: bool,
+    /// Its stores have exceeded a quota, or have taken the reserve.
+    is_overdrawn: bool,
 }
 
 // The files that programs can map.
@@ -50,7 +62,8 @@ impl Mappings {
         Mappings {
             mappable: Mutex::default(),
             twins: Twins::new(),
-            foreign_changes: ForeignChanges::new(mount_state),
+            foreign_changes: ForeignChanges::new(mount_state.clone()),
+            mount_state,
             refuses_writeback: watch::Sender::default(),
         }
     }
@@ -58,7 +71,8 @@ impl Mappings {
     pub(crate) fn opened(&self, node: u64, handle: FileHandle) {
         if handles::reads_and_writes(handle) {
             let mut mappable = self.mappable.lock();
-            mappable.entry(node).or_default().insert(handle.0);
+            let file = mappable.entry(node).or_default();
+            file.handles.insert(handle.0, Instant::now());
         }
     }
 
@@ -66,10 +80,51 @@ impl Mappings {
         if handles::reads_and_writes(handle)
             && let Entry::Occupied(mut open) = self.mappable.lock().entry(node)
         {
-            open.get_mut().remove(&handle.0);
-            if open.get().is_empty() {
-                open.remove();
+            open.get_mut().handles.remove(&handle.0);
+            if open.get().handles.is_empty() && open.remove().has_stores {
+                self.mount_state.erase(Fact::Stored { node });
             }
+        }
+    }
+
+    /// When the newest handle was opened that allows shared mappings, of those up to a time.
+    pub(crate) fn last_open(&self, node: u64, until: Instant) -> Option<Instant> {
+        let mappable = self.mappable.lock();
+        let mut times = mappable.get(&node)?.handles.values().rev();
+        times.find(|opened| **opened <= until).copied()
+    }
+
+    /// Whether a file has stores that programs have neither synced nor unmapped, as far as the
+    /// kernel has written them back.
+    pub(crate) fn has_stores(&self, node: u64) -> bool {
+        self.mappable
+            .lock()
+            .get(&node)
+            .is_some_and(|file| file.has_stores)
+    }
+
+    pub(crate) fn set_stores(&self, node: u64, has_stores: bool) {
+        if let Some(file) = self.mappable.lock().get_mut(&node)
+            && std::mem::replace(&mut file.has_stores, has_stores) != has_stores
+        {
+            if has_stores {
+                self.mount_state.note(Fact::Stored { node });
+            } else {
+                self.mount_state.erase(Fact::Stored { node });
+            }
+        }
+    }
+
+    pub(crate) fn is_overdrawn(&self, node: u64) -> bool {
+        self.mappable
+            .lock()
+            .get(&node)
+            .is_some_and(|file| file.is_overdrawn)
+    }
+
+    pub(crate) fn overdraw(&self, node: u64) {
+        if let Some(file) = self.mappable.lock().get_mut(&node) {
+            file.is_overdrawn = true;
         }
     }
 
@@ -98,6 +153,14 @@ impl Mappings {
     pub(crate) fn restore_watched(&self, facts: &[Fact], cache: &KernelCache) {
         let may_be_dirty = |node| self.may_have_dirty_pages(node, cache);
         self.foreign_changes.restore(facts, may_be_dirty);
+        for &fact in facts {
+            match fact {
+                Fact::Stored { node } if self.may_be_mapped(node) => self.set_stores(node, true),
+                // A daemon that does not know this fact has closed the file.
+                Fact::Stored { .. } => self.mount_state.erase(fact),
+                _ => {}
+            }
+        }
     }
 }
 

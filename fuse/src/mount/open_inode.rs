@@ -1,12 +1,23 @@
 //! Opens an inode of a mount by its number, without a path.
 
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
 use nix::libc;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 /// Opens an inode that the kernel has, by the numbers that it got from us (fs/fuse/inode.c,
 /// `fuse_fh_to_dentry`). The descriptor is good only for reading attributes.
 pub(crate) fn open_inode(root: &impl AsRawFd, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
+    open_inode_with(root, ino, generation, OFlag::O_PATH)
+}
+
+/// Like [`open_inode`], with the flags of `open`.
+pub(crate) fn open_inode_with(
+    root: &impl AsRawFd,
+    ino: u64,
+    generation: u64,
+    flags: OFlag,
+) -> nix::Result<OwnedFd> {
     /// `struct file_handle`, with the fields that FUSE puts into it.
     #[repr(C)]
     struct Handle {
@@ -36,7 +47,7 @@ pub(crate) fn open_inode(root: &impl AsRawFd, ino: u64, generation: u64) -> nix:
             libc::SYS_open_by_handle_at,
             root.as_raw_fd(),
             std::ptr::from_mut(&mut handle),
-            libc::O_PATH | libc::O_CLOEXEC,
+            flags.bits() | libc::O_CLOEXEC,
         )
     };
     let fd = Errno::result(fd)?;

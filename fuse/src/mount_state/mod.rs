@@ -166,6 +166,10 @@ pub(crate) enum Fact {
     Missed { at_s: u64 },
     /// A process makes the echoes of a daemon.
     Echo(LastEcho),
+    /// A program runs the file of a handle.
+    Runs { node: u64, handle: u64 },
+    /// A file has stores into its mappings that no program has synced.
+    Stored { node: u64 },
 }
 
 /// A lock on a mount whose connection has ended. The kernel reports no `close` there.
@@ -257,6 +261,8 @@ mod kind {
     pub(super) const FOLLOWED: u64 = 50;
     pub(super) const UNSWEPT: u64 = 51;
     pub(super) const MISSED: u64 = 52;
+    pub(super) const RUNS: u64 = 53;
+    pub(super) const STORED: u64 = 54;
 }
 
 /// The position of the writer in the first word of `Fact::Followed`.
@@ -427,6 +433,8 @@ impl Fact {
             }
             Fact::Unswept { since_ns, concern } => [kind::UNSWEPT, since_ns, concern as u64, 0, 0],
             Fact::Missed { at_s } => [kind::MISSED, at_s, 0, 0, 0],
+            Fact::Runs { node, handle } => [kind::RUNS, node, handle, 0, 0],
+            Fact::Stored { node } => [kind::STORED, node, 0, 0, 0],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
             Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
             Fact::StrandedLock(lock) => {
@@ -564,6 +572,8 @@ impl Fact {
                 concern: Concern::from_word(b),
             },
             kind::MISSED => Fact::Missed { at_s: a },
+            kind::RUNS => Fact::Runs { node: a, handle: b },
+            kind::STORED => Fact::Stored { node: a },
             kind::CLOSED => Fact::Closed { handle: a },
             kind::RECORDED => Fact::Recorded { ino: a },
             kind::STRANDED_LOCK => Fact::StrandedLock(StrandedLock {

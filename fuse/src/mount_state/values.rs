@@ -33,14 +33,20 @@ pub enum WritebackFailure {
     NoSpace = 1,
     /// A quota was used up.
     OverQuota = 2,
+    /// Another node had changed the same bytes.
+    Conflict = 3,
 }
 
 impl WritebackFailure {
     pub(crate) fn from_number(number: u64) -> WritebackFailure {
-        [WritebackFailure::NoSpace, WritebackFailure::OverQuota]
-            .into_iter()
-            .find(|failure| *failure as u64 == number)
-            .unwrap_or(WritebackFailure::Other)
+        [
+            WritebackFailure::NoSpace,
+            WritebackFailure::OverQuota,
+            WritebackFailure::Conflict,
+        ]
+        .into_iter()
+        .find(|failure| *failure as u64 == number)
+        .unwrap_or(WritebackFailure::Other)
     }
 
     /// The error for the file's further pages.
@@ -49,6 +55,7 @@ impl WritebackFailure {
             WritebackFailure::Other => FsError::Refused,
             WritebackFailure::NoSpace => FsError::NoSpace,
             WritebackFailure::OverQuota => FsError::OverQuota,
+            WritebackFailure::Conflict => FsError::Conflict,
         }
     }
 }

@@ -10,6 +10,7 @@ use super::names::moved_directories::Displaced;
 use super::names::rename_race::Renames;
 use super::names::vanished::Vanished;
 use super::past::Ahead;
+use super::sharing::{OnRefusedOpen, SharesMappings, WithoutWriters};
 use super::stops::Stops;
 use super::threads::linger::Linger;
 use super::threads::waits::Waits;
@@ -22,6 +23,7 @@ use crate::event_state::echoes::Echoes;
 use crate::event_state::last_echo::OldEchoes;
 use crate::event_state::reported::Reported;
 use crate::handles::Handles;
+use crate::helper::Helper;
 use crate::kernel::Lifetime;
 use crate::kernel::background::Background;
 use crate::kernel::cached::{Changing, Data, KernelCache};
@@ -79,6 +81,7 @@ pub(crate) struct Mount {
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
     pub(crate) purger: Purger,
+    pub(crate) helper: Helper,
     pub(crate) background: Background,
     pub(crate) trials: Trials,
     pub(crate) linger: Linger,
@@ -122,6 +125,9 @@ pub(crate) struct Mount {
     pub(crate) stops: Stops,
     pub(crate) loss_guard: Arc<LossGuard>,
     pub(crate) mappings: Mappings,
+    pub(crate) shares_mappings: SharesMappings,
+    pub(crate) on_refused_open: OnRefusedOpen,
+    pub(crate) without_writers: WithoutWriters,
     /// The kernel allows shared mappings of files that bypass its page cache
     /// (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,

@@ -56,6 +56,8 @@ impl Fuse {
             }
         }
 
+        // Recent kernels then send SYNCFS for a mount without a block device too.
+        let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
         if greeting.is_recent {
             let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
         }

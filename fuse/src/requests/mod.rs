@@ -9,6 +9,7 @@
 //! | `attributes/` | GETATTR, SETATTR, extended attributes and ACLs, IOCTL, STATFS |
 //! | `data/` | OPEN, READ, WRITE, FALLOCATE, COPY_FILE_RANGE, FSYNC, FLUSH, RELEASE |
 //! | `locks/` | GETLK, SETLK, `flock` |
+//! | `sharing/` | the questions between nodes that have one file open |
 //! | `past/` | the reads of snapshots |
 //! | `threads/` | INTERRUPT. It also decides on which thread each request runs. |
 //! | `init`, `unmount` | INIT, DESTROY |
@@ -41,6 +42,7 @@ pub(crate) mod names;
 pub(crate) mod past;
 mod privileges;
 mod reverts;
+pub(crate) mod sharing;
 pub(crate) mod stops;
 mod threads;
 pub(crate) mod translate;

@@ -7,7 +7,7 @@ use crate::mount_state::Fact;
 use cluster::BoxFuture;
 use fs::{Attributes, Ino, MountId};
 use parking_lot::Mutex;
-use sld::Mode;
+use sld::{FileUse, Mode, Question};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -42,6 +42,8 @@ pub(crate) trait MountUpcalls: Send + Sync {
     /// Writes back its mapped pages, and refreshes the kernel's attributes if it may check
     /// permissions against them.
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
+    /// Answers the question of another mount.
+    fn answer(&self, ino: Ino, question: Question) -> BoxFuture<'_, FileUse>;
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
     /// A node has died, and may have changed the files whose tokens are not here.
@@ -179,6 +181,10 @@ impl MountUpcalls for Context {
                 self.invalidator.look(node).await;
             }
         })
+    }
+
+    fn answer(&self, ino: Ino, question: Question) -> BoxFuture<'_, FileUse> {
+        Box::pin(self.tell_use(ino, question))
     }
 
     fn reset(&self) {

@@ -5,6 +5,7 @@ use crate::caller::loss_reports::Reports;
 use crate::event_state::last_echo::OldEchoes;
 use crate::event_state::reported::Reported;
 use crate::handles::Handles;
+use crate::helper::Helper;
 use crate::kernel::cached::KernelCache;
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::notifier::Notifier;
@@ -18,9 +19,9 @@ use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::locks::limit::LockLimit;
 use crate::requests::translate::Identity;
 use crate::requests::upcalls::{MountList, MountUpcalls, SiblingMounts};
-use fs::{FileSystem, MountId};
+use fs::{FileSystem, Ino, MountId};
 use parking_lot::Mutex;
-use sld::{Locks, Notices, ObjectId};
+use sld::{FileUse, Locks, Notices, ObjectId};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -153,11 +154,25 @@ impl Mounts {
         }));
     }
 
-    /// From now on the mounts act on notices from other nodes.
+    /// From now on the mounts act on the notices and questions of other nodes.
     fn handle_notices(self: &Arc<Self>, notices: &Notices, fs: &Arc<FileSystem>) {
         if self.handles_notices.swap(true, Ordering::SeqCst) {
             return;
         }
+
+        let mounts = Arc::downgrade(self);
+        notices.on_question(Box::new(move |object, question| {
+            let mounts = mounts.upgrade()?;
+            Some(Box::pin(async move {
+                let mut all = FileUse::default();
+                if let ObjectId::Inode(ino) = object {
+                    for mount in mounts.all() {
+                        all = all.join(mount.answer(Ino(ino), question).await);
+                    }
+                }
+                all
+            }))
+        }));
 
         let mounts = Arc::downgrade(self);
         let fs = Arc::downgrade(fs);

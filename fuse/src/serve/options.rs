@@ -6,6 +6,7 @@ use crate::mount_state::MountState;
 use crate::outlive::EndedMount;
 use crate::requests::context::EnableFlags;
 use crate::requests::hidden_root::HiddenRoot;
+use crate::requests::sharing::{OnRefusedOpen, SharesMappings};
 use cluster::config::SnapshotPoint;
 use fs::AccessTimes;
 use sld::{Locks, Notices};
@@ -60,6 +61,10 @@ pub struct ServeOptions {
     pub enable_flags: EnableFlags,
     /// Tells the processes of services. The node keeps none of their changes across an absence.
     pub is_service: IsService,
+    /// Whether several nodes may store into the mappings of one file at the same time.
+    pub shares_mappings: SharesMappings,
+    /// The mount calls this if an open has failed because they may not.
+    pub on_refused_open: OnRefusedOpen,
 }
 
 impl Default for ServeOptions {
@@ -82,6 +87,8 @@ impl Default for ServeOptions {
             is_dirsync: Arc::default(),
             enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
             is_service: Arc::new(|_| false),
+            shares_mappings: Arc::new(|| false),
+            on_refused_open: Arc::new(drop),
         }
     }
 }

@@ -134,6 +134,16 @@ impl Node {
                     done,
                 )
             }
+            FsSetting::SharedMappings(are_shared) => {
+                self.require(Level::GUARDS).await?;
+                let done = if are_shared {
+                    "lets several nodes store into one mapped file; if two change the same byte, \
+                     the last one wins without an error"
+                } else {
+                    "lets only one node at a time store into a mapped file"
+                };
+                (PoolCommand::ShareMappings(fs, are_shared), done.into())
+            }
             FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
             FsSetting::Events(is_on) => return self.set_events(fs, name, is_on, dry_run).await,
             FsSetting::Name(new) => {

@@ -265,4 +265,6 @@ pub enum FsSetting {
     Structures(Option<Class>),
     /// Whether `inotify` reports the changes of other nodes.
     Events(bool),
+    /// Whether several nodes may store into the mappings of one file at the same time.
+    SharedMappings(bool),
 }

@@ -40,6 +40,8 @@ pub enum Cause {
     WriteFailed,
     /// `pulsar fsck --repair` has begun to change files, and nobody has got its report.
     Repair,
+    /// Another node had changed the same bytes as the stores into a mapping.
+    Conflict,
     /// The record was damaged, or comes from a later version.
     #[default]
     #[serde(other)]
@@ -55,7 +57,10 @@ impl Cause {
     /// Whether one file could not take the stores into its mappings. Such a loss ends with the
     /// file.
     pub fn is_of_stores(self) -> bool {
-        matches!(self, Cause::NoSpace | Cause::OverQuota | Cause::WriteFailed)
+        matches!(
+            self,
+            Cause::NoSpace | Cause::OverQuota | Cause::WriteFailed | Cause::Conflict
+        )
     }
 }
 
@@ -278,6 +283,7 @@ impl Loss {
             Cause::Stop => "pulsard could not flush it before it stopped",
             Cause::NoSpace => "the file system had no space left",
             Cause::OverQuota => "its quota was exceeded",
+            Cause::Conflict => "another node had changed the same bytes",
             Cause::WriteFailed => "the file could not be written, and the daemon's log says why",
             Cause::Accepted if self.fs.is_none() => {
                 return format!(

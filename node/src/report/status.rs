@@ -474,6 +474,9 @@ pub struct FsStatus {
     /// Whether `inotify` reports the changes of other nodes.
     #[serde(default)]
     pub events: bool,
+    /// Whether several nodes may store into the mappings of one file at the same time.
+    #[serde(default)]
+    pub shared_mappings: bool,
     /// Its snapshots, and its copies at other sites.
     #[serde(default)]
     pub snapshots: SnapshotSummary,

@@ -466,6 +466,13 @@ impl Disk for PulsarDisk {
         is_unchanged && self.trusts_memory()
     }
 
+    fn is_open_only_here(&self, object: ObjectId) -> bool {
+        self.shared.node.look(|t| {
+            let is_exclusive = t.holder.held(object) == Some(Mode::Exclusive);
+            is_exclusive && t.holder.open_elsewhere(object) == Some(false)
+        })
+    }
+
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
         self.shared.node.look(|t| t.holder.open_elsewhere(object))
     }

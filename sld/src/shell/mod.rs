@@ -43,7 +43,7 @@ pub use follower::Follower;
 pub use handle::Status;
 pub use locks::{Claim, LockUse, Locks, LostLocks, PolledLock, Polling, SavedLocks};
 pub use node::{Options, Sld};
-pub use notices::{Heed, Notices};
+pub use notices::{Answerer, FileUse, Heed, Notices, Question, Storer};
 pub use recall::Recall;
 pub use release::{Promise, ReleaseError};
 pub use returning::{AbsencePeers, Forfeit, Return};

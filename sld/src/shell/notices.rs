@@ -7,6 +7,8 @@
 //! Invariants:
 //! - `tell` returns when each member that was up at the call has acted on the notice, or has ended
 //!   that incarnation. It also returns when this node is no longer a member.
+//! - `ask` returns only with an answer from each member of one view. A node that restarts keeps its
+//!   open files, so its next daemon must answer in its place.
 //! - The sender resends notices, since messages can be lost. While a node acts on a notice, it
 //!   ignores duplicates.
 //! - The number of notices that a node acts on at a time is limited. Further ones are dropped, and
@@ -15,7 +17,11 @@
 //! Excludes: notice handlers (the file system's mounts), tokens. The caller of `tell` must hold
 //! none.
 
-use crate::api::ObjectId;
+mod questions;
+
+pub use questions::{FileUse, Question, Storer};
+
+use crate::api::{DiskError, ObjectId};
 use crate::calls::{Cause, waiting_for};
 use cluster::calls::Calls;
 use cluster::{
@@ -35,24 +41,43 @@ const AGAIN: Duration = Duration::from_millis(100);
 const HEEDED_MAX: usize = 1024;
 
 /// A message of the service.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum NoticeMessage {
     /// Asks the receiver to act on a notice. Numbers belong to one incarnation of the sender.
     Tell { number: u64, object: ObjectId },
     /// Acknowledges the notice with this number, which the receiver has sent in that incarnation.
     Heeded { life: Incarnation, number: u64 },
+    /// Like `Tell`, for a question.
+    Ask {
+        number: u64,
+        object: ObjectId,
+        question: Question,
+    },
+    /// Like `Heeded`, with the answer.
+    Answer {
+        life: Incarnation,
+        number: u64,
+        answer: FileUse,
+    },
 }
 
 /// Acts on a notice. Returns `None` if it has nothing to do, now or ever again.
 pub type Heed = Box<dyn Fn(ObjectId) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
+/// Answers a question. Returns `None` if it never will again.
+pub type Answerer =
+    Box<dyn Fn(ObjectId, Question) -> Option<BoxFuture<'static, FileUse>> + Send + Sync>;
+
 struct Node {
     cluster: Arc<dyn Cluster>,
     transport: Arc<dyn Transport>,
     /// The notices of this node that another one has not acknowledged yet.
-    told: Calls<NodeId, ()>,
+    told: Calls<NodeId, FileUse>,
     heeding: Mutex<BTreeSet<(NodeId, Incarnation, u64)>>,
     heeds: Mutex<Vec<Arc<Heed>>>,
+    answerers: Mutex<Vec<Arc<Answerer>>>,
+    /// See [`Notices::defer_answers`].
+    deferred: Mutex<BTreeSet<ObjectId>>,
     runtime: Handle,
 }
 
@@ -71,6 +96,8 @@ impl Notices {
             told: Calls::default(),
             heeding: Mutex::default(),
             heeds: Mutex::default(),
+            answerers: Mutex::default(),
+            deferred: Mutex::default(),
             runtime: Handle::current(),
         });
         node.transport
@@ -81,6 +108,47 @@ impl Notices {
     /// Adds a handler for notices from other nodes. It is removed when it returns `None`.
     pub fn on_notice(&self, heed: Heed) {
         self.node.heeds.lock().push(Arc::new(heed));
+    }
+
+    /// Adds a handler for the questions of other nodes.
+    pub fn on_question(&self, answerer: Answerer) {
+        self.node.answerers.lock().push(Arc::new(answerer));
+    }
+
+    /// Leaves the questions about these objects unanswered until the next call. A new daemon needs
+    /// that for its inherited files, until their mounts have their handlers.
+    pub fn defer_answers(&self, objects: BTreeSet<ObjectId>) {
+        *self.node.deferred.lock() = objects;
+    }
+
+    /// Asks all other members how their programs use a file. Waits while this node is no member.
+    ///
+    /// # Errors
+    /// `Shutdown` when the node stops.
+    pub fn ask(
+        &self,
+        object: ObjectId,
+        question: Question,
+    ) -> BoxFuture<'_, Result<FileUse, DiskError>> {
+        Box::pin(async move {
+            let mut view = self.node.cluster.view();
+            loop {
+                let up = others(&view.borrow_and_update());
+                let asking = std::pin::pin!(async {
+                    match &up {
+                        Some(up) => self.node.ask_each(up, object, question).await,
+                        None => std::future::pending().await,
+                    }
+                });
+                tokio::select! {
+                    biased;
+                    changed = view.wait_for(|view| others(view) != up) => {
+                        changed.map_err(|_| DiskError::Shutdown)?;
+                    }
+                    answer = waiting_for(Cause::Notice, asking) => return answer,
+                }
+            }
+        })
     }
 
     /// Runs this node's handlers for a notice.
@@ -178,6 +246,76 @@ impl Node {
         self.transport.send(to, Channel::Notice, Message::new(head));
     }
 
+    async fn ask_each(
+        &self,
+        nodes: &VecMap<NodeId, Incarnation>,
+        object: ObjectId,
+        question: Question,
+    ) -> Result<FileUse, DiskError> {
+        let mut left = Vec::from_iter(nodes.keys().map(|to| (*to, self.told.begin(*to))));
+        let mut all = FileUse::default();
+        while !left.is_empty() {
+            for (to, call) in left.iter().filter(|(_, call)| call.is_waiting()) {
+                let number = call.number;
+                self.send(
+                    *to,
+                    NoticeMessage::Ask {
+                        number,
+                        object,
+                        question,
+                    },
+                );
+            }
+
+            let again = tokio::time::Instant::now() + AGAIN;
+            while let Some((_, call)) = left.last_mut()
+                && let Ok(answer) = tokio::time::timeout_at(again, call).await
+            {
+                all = all.join(answer.ok_or(DiskError::Shutdown)?);
+                left.pop();
+            }
+        }
+        Ok(all)
+    }
+
+    async fn answer(&self, object: ObjectId, question: Question) -> FileUse {
+        let answerers = self.answerers.lock().clone();
+        let mut all = FileUse::default();
+        for answerer in answerers {
+            match answerer(object, question) {
+                Some(answering) => all = all.join(answering.await),
+                None => self
+                    .answerers
+                    .lock()
+                    .retain(|other| !Arc::ptr_eq(other, &answerer)),
+            }
+        }
+        all
+    }
+
+    /// Acts on a message in a task of its own, unless that has begun already, and sends the reply.
+    fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        number: u64,
+        act: impl Future<Output = NoticeMessage> + Send + 'static,
+    ) {
+        let key = (from.node, from.incarnation, number);
+        {
+            let mut heeding = self.heeding.lock();
+            if heeding.len() == HEEDED_MAX || !heeding.insert(key) {
+                return;
+            }
+        }
+
+        self.runtime.clone().spawn(async move {
+            let heeding = Heeding { node: &self, key };
+            let reply = act.await;
+            drop(heeding);
+            self.send(from.node, reply);
+        });
+    }
+
     async fn heed(&self, object: ObjectId) {
         let heeds = self.heeds.lock().clone();
         for heed in heeds {
@@ -196,32 +334,40 @@ impl Receiver for Inbox {
         let Some(node) = self.0.upgrade() else { return };
         match postcard::from_bytes(&message.head) {
             Ok(NoticeMessage::Tell { number, object }) => {
-                let key = (from.node, from.incarnation, number);
-                {
-                    let mut heeding = node.heeding.lock();
-                    if heeding.len() == HEEDED_MAX || !heeding.insert(key) {
-                        return;
-                    }
-                }
-
-                let runtime = node.runtime.clone();
-                runtime.spawn(async move {
-                    let heeding = Heeding { node: &node, key };
+                let life = from.incarnation;
+                node.clone().serve(from, number, async move {
                     node.heed(object).await;
-                    drop(heeding);
-                    node.send(
-                        from.node,
-                        NoticeMessage::Heeded {
-                            life: from.incarnation,
-                            number,
-                        },
-                    );
+                    NoticeMessage::Heeded { life, number }
+                });
+            }
+            // The sender repeats its question.
+            Ok(NoticeMessage::Ask { object, .. }) if node.deferred.lock().contains(&object) => {}
+            Ok(NoticeMessage::Ask {
+                number,
+                object,
+                question,
+            }) => {
+                let life = from.incarnation;
+                node.clone().serve(from, number, async move {
+                    let answer = node.answer(object, question).await;
+                    NoticeMessage::Answer {
+                        life,
+                        number,
+                        answer,
+                    }
                 });
             }
             Ok(NoticeMessage::Heeded { life, number }) if life == node.life() => {
-                node.told.replied(number, from.node, ())
+                node.told.replied(number, from.node, FileUse::default());
             }
-            Ok(NoticeMessage::Heeded { .. }) => {}
+            Ok(NoticeMessage::Answer {
+                life,
+                number,
+                answer,
+            }) if life == node.life() => {
+                node.told.replied(number, from.node, answer);
+            }
+            Ok(NoticeMessage::Heeded { .. } | NoticeMessage::Answer { .. }) => {}
             Err(error) => {
                 tracing::warn!(node = %from.node, %error, "ignored a notice that cannot be decoded")
             }

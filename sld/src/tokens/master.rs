@@ -11,7 +11,7 @@
 //!   this epoch is granted only after every member has asserted what it holds.
 //! - A node that holds an object exclusively learns whether another node has it open. The grant
 //!   says so. A node that was cut off may report its open files only after the grant. The master
-//!   then sends `Opened`.
+//!   then sends `Opened`. A shared holder learns the same of the opens under an exclusive token.
 //! - When all members have asserted what they have open, all of them learn that (`OpensKnown`).
 //! - The master does not know what the lessee of a region does with the region's inodes until it
 //!   asks. It presumes that the lessee holds every unknown inode.
@@ -154,16 +154,12 @@ impl Entry {
         self.wanted.iter().flat_map(|w| &w.opens).copied()
     }
 
-    /// Notifies the exclusive holder if another node has the object open.
+    /// Notifies each holder for which another node has the object open.
     fn tell_open(&self, object: ObjectId, out: &mut Sends) {
-        if let Some((holder, _)) = self
-            .holders
-            .0
-            .iter()
-            .find(|(_, h)| h.mode == Mode::Exclusive)
-            && self.opens().any(|n| n != *holder)
-        {
-            out.push((*holder, Msg::Opened { object }));
+        for (holder, _) in &self.holders.0 {
+            if self.opens().any(|node| node != *holder) {
+                out.push((*holder, Msg::Opened { object }));
+            }
         }
     }
 

@@ -143,7 +143,7 @@ pub enum Msg {
     Nothing,
     /// Master to holder: another node has the object open. The grant may not have said so.
     Opened {
-        /// The open object, which the receiver held exclusively.
+        /// The open object, whose token the receiver held.
         object: ObjectId,
     },
     /// Master to holder, once in an epoch: all members have reported to this master what they have

@@ -158,6 +158,9 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
         Some(("events", "on")) => Ok(FsSetting::Events(true)),
         Some(("events", "off")) => Ok(FsSetting::Events(false)),
         Some(("events", _)) => Err("write events=on or events=off".into()),
+        Some(("mappings", "shared")) => Ok(FsSetting::SharedMappings(true)),
+        Some(("mappings", "exclusive")) => Ok(FsSetting::SharedMappings(false)),
+        Some(("mappings", _)) => Err("write mappings=shared or mappings=exclusive".into()),
         Some((key @ ("limit" | "reserve"), value)) => {
             let bytes = (value != "none")
                 .then(|| value.parse::<Size>().map(|size| size.0))
@@ -171,8 +174,8 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
             }
         }
         _ => Err(
-            "write copies=3, events=on, limit=2T, reserve=1T, spread=rack, class=ssd or \
-             structures=ssd; all but the first two also take 'none'"
+            "write copies=3, events=on, mappings=shared, limit=2T, reserve=1T, spread=rack, \
+             class=ssd or structures=ssd; all but the first three also take 'none'"
                 .into(),
         ),
     }

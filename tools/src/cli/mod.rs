@@ -65,7 +65,7 @@ use daemon::control::client::{Client, QUICK};
 use daemon::mounts::keep::fd_keeper;
 use daemon::mounts::restore::{attacher, rebind};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings, Timings};
-use fuse::echo_program;
+use fuse::{echo_program, helper_program};
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
 use node::report::size::Size;
@@ -506,7 +506,8 @@ enum FsCommand {
         name: String,
         /// copies=3, limit=2T, reserve=1T, spread=rack, class=ssd or structures=ssd; all but the
         /// first also take 'none'. structures is the class for the metadata. With events=on,
-        /// inotify reports the changes of all nodes
+        /// inotify reports the changes of all nodes. With mappings=shared, several nodes may store
+        /// into one mapped file at the same time
         #[arg(value_parser = mkfs::setting)]
         setting: FsSetting,
         /// Do not ask before keeping only one copy. The command asks only on a terminal
@@ -628,6 +629,7 @@ pub fn main_by_name() -> ExitCode {
         Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
         Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
         Some(echo_program::NAME) => return exit_of(echo_program::NAME, echo_program::main()),
+        Some(helper_program::NAME) => return exit_of(helper_program::NAME, helper_program::main()),
         Some(rebind::NAME) => return exit_of(rebind::NAME, rebind::main()),
         Some(history::RECORDER) => return exit_of(history::RECORDER, history::run_recorder()),
         Some(daemon::transfer::RECEIVER) => return run(help::command(), args, EXIT_USAGE, pulsar),

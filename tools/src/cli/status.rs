@@ -373,6 +373,7 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
         .iter()
         .any(|fs| fs.class.or(fs.structures).is_some());
     let has_events = status.filesystems.iter().any(|fs| fs.events);
+    let shares_mappings = status.filesystems.iter().any(|fs| fs.shared_mappings);
     let rows = status.filesystems.iter().map(|f| {
         let used = f.used_bytes.map_or("-".into(), human);
         let state = if f.formatted {
@@ -410,6 +411,16 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
         if has_events {
             row.push(if f.events { "on" } else { "off" }.into());
         }
+        if shares_mappings {
+            row.push(
+                if f.shared_mappings {
+                    "shared"
+                } else {
+                    "exclusive"
+                }
+                .into(),
+            );
+        }
         row
     });
 
@@ -421,6 +432,9 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
     }
     if has_events {
         heads.push("EVENTS");
+    }
+    if shares_mappings {
+        heads.push("MAPPINGS");
     }
     listed(
         &status,

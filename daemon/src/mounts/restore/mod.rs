@@ -148,6 +148,7 @@ impl Mounts {
         self.state.lock().further = record.further;
 
         self.resume_all(handed, opens).await;
+        self.node.notices().defer_answers([].into());
 
         // An administrator may have acknowledged a loss while the blocked programs were on their
         // way to this daemon. But if the previous one could not save a loss, only the other nodes

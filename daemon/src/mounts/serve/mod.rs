@@ -6,6 +6,7 @@ mod users;
 
 use super::keep::fd_keeper::FdKeeper;
 use super::keep::{crash, stop};
+use super::report::refused_opens;
 use super::restore::uncovered::Unmounted;
 use super::{Mounts, Remembered, Source, table};
 use cluster::config::{Level, SnapshotPoint, Work};
@@ -159,8 +160,7 @@ impl Mounts {
         let continues = session.predecessor.is_some();
         let snapshot_hold = self.hold_pinned(fs_id, pinned, continues).await;
 
-        let disk = self.node.sld().disk(fs_id);
-        let mut serve = self.serve_options(disk, dir, &options, &session, pinned)?;
+        let mut serve = self.serve_options(fs_id, dir, &options, &session, pinned)?;
         serve.is_read_only = services::is_reserved(source.fs);
         let shown = (fs_id, opened.root());
         let succession = self.succession(fs, dir, continues, shown).await;
@@ -248,12 +248,14 @@ impl Mounts {
 
     fn serve_options(
         &self,
-        disk: sld::PulsarDisk,
+        fs: cluster::FsId,
         dir: &Path,
         options: &[String],
         session: &Session,
         pinned: Option<SnapshotPoint>,
     ) -> Outcome<ServeOptions> {
+        let disk = self.node.sld().disk(fs);
+        let view = self.node.cluster().view();
         let supervisors = self.supervisors.clone();
         let options = table::MountOptions::parse(options, true)?.parsed;
         Ok(ServeOptions {
@@ -271,6 +273,8 @@ impl Mounts {
             pinned,
             enable_flags: self.enable_flags(),
             is_service: Arc::new(move |group| supervisors.fence(group)),
+            shares_mappings: Arc::new(move || view.borrow().config.shared_mappings.contains(&fs)),
+            on_refused_open: refused_opens::reporter(&self.node, fs),
             ..ServeOptions::default()
         })
     }

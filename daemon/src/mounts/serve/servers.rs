@@ -87,6 +87,7 @@ fn tell(node: &Arc<Node>, id: FsId, fs: &str, lost: &Lost) {
             let cause = match failure {
                 WritebackFailure::NoSpace => Cause::NoSpace,
                 WritebackFailure::OverQuota => Cause::OverQuota,
+                WritebackFailure::Conflict => Cause::Conflict,
                 WritebackFailure::Other => Cause::WriteFailed,
             };
             losses::tell_stores(node, id, *ino, *generation, cause);

@@ -24,7 +24,7 @@ struct Part<'a> {
     len: u64,
     early: Option<&'a Early>,
     relocation: Option<Relocation>,
-    /// Whether the copies that snapshots need may take the blocks that the disk keeps for removals.
+    /// Whether the part may exceed a quota, and take the blocks that the disk keeps for removals.
     may_take_reserve: bool,
 }
 
@@ -216,7 +216,20 @@ impl FileSystem {
                     self.outwait_count(count).await;
                     written = self.again_if(terms.allowed, in_place).await;
                 }
-                written?.ok_or(lack)
+                if let Some(offset) = written? {
+                    return Ok(offset);
+                }
+
+                let is_write_back = matches!(part.at, At::Within(_));
+                if !is_write_back || !self.can_overdraw(ino).await? || !(terms.may_overdraw)() {
+                    return Err(lack);
+                }
+                let part = Part {
+                    may_take_reserve: true,
+                    ..part
+                };
+                let overdraw = || Box::pin(self.write_chunk(ino, part, terms));
+                self.again_if(terms.allowed, overdraw).await
             }
             written => written,
         }
@@ -418,7 +431,7 @@ impl FileSystem {
     /// Returns `None` if the caller must write the payload as it is.
     ///
     /// # Errors
-    /// `Refused` if a page could undo what others have written.
+    /// `Refused` if a page could undo what others have written, and `Conflict` if it surely would.
     async fn merge_twins(
         &self,
         inode: &Inode,
@@ -442,8 +455,17 @@ impl FileSystem {
             Err(error) => return Err(error),
         };
         let len = end - offset;
+        let merge = |pages: &Payload| {
+            let has_conflict = terms.refuses_conflicts
+                && pages.has_conflict(position, len, &old)
+                && (terms.is_contested)(&inode.attributes());
+            if has_conflict {
+                return Err(FsError::Conflict);
+            }
+            Ok(Some(pages.merge(position, len, &old)))
+        };
         if !needs_all_twins {
-            return Ok(Some(payload.merge(position, len, &old)));
+            return merge(payload);
         }
 
         let Some(recovered) = payload.recover_twins(position, len, &old) else {
@@ -455,7 +477,7 @@ impl FileSystem {
             );
             return Err(FsError::Refused);
         };
-        Ok(Some(recovered.merge(position, len, &old)))
+        merge(&recovered)
     }
 
     pub(super) fn is_older_than_a_snapshot(&self, inode: &Inode) -> bool {

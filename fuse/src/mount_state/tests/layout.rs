@@ -60,6 +60,8 @@ fn samples() -> Vec<(&'static str, Fact)> {
         ("open", Fact::Open { handle, node }),
         ("owner", Fact::Owner { handle, owner }),
         ("owes", Fact::Owes { handle }),
+        ("runs", Fact::Runs { node, handle }),
+        ("stored", Fact::Stored { node }),
         ("failed", Fact::Failed { handle }),
         ("holder", Fact::Holder { handle, program }),
         ("lost locks", Fact::LostLocks { node, last: 0xb4 }),

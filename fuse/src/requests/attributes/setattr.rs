@@ -159,6 +159,14 @@ impl Context {
             return None;
         }
 
+        let mut _truncation = None;
+        if sets_size && handle.is_none() {
+            match Box::pin(self.admit_truncation(node)).await {
+                Ok(admitted) => _truncation = admitted,
+                Err(error) => return Some(Err(error)),
+            }
+        }
+
         // A new size comes with a new time, and the kernel writes nothing back while it sets a
         // size.
         if change.mtime.is_some() && !sets_size {

@@ -1,9 +1,9 @@
 //! Answers FLUSH, which each `close` sends, and RELEASE, which follows the last one.
 
-use crate::handles;
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
+use crate::{handles, helper};
 use fs::meters;
 use fuser::{FileHandle, INodeNo, LockOwner, OpenFlags, ReplyEmpty, Request};
 
@@ -45,6 +45,9 @@ impl Fuse {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        if handle == helper::HANDLE {
+            return reply.ok();
+        }
         operation!(
             self,
             request,

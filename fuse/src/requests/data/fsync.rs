@@ -13,6 +13,7 @@ use crate::requests::counting::Effort;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::errno;
+use crate::{handles, helper};
 use fs::{FsError, Ino, meters};
 use fuser::{FileHandle, INodeNo, ReplyEmpty, Request};
 
@@ -25,8 +26,16 @@ impl Fuse {
         data_only: bool,
         reply: ReplyEmpty,
     ) {
+        // The pages have arrived, and the next holder of the token makes them durable.
+        if handle == helper::HANDLE {
+            return reply.ok();
+        }
+
         self.context.charge(request.pid(), ino, Effort::Flush);
         operation!(self, request, FSYNC, |cx, start, thread| {
+            if handles::is_direct(handle) {
+                cx.mappings.set_stores(ino.0, false);
+            }
             // A spoiled handle fails in any case, but it still syncs: its error then counts as the
             // report of the loss. Otherwise the next program's first `fsync` would fail.
             let synced = cx.sync(cx.ino(ino), Some(handle), data_only).await;

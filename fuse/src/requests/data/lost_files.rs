@@ -71,6 +71,7 @@ impl Context {
                 FsError::NotPermitted | FsError::ReadOnly | FsError::Stale => {}
                 FsError::NoSpace => self.fail_writeback(ino, WritebackFailure::NoSpace),
                 FsError::OverQuota => self.fail_writeback(ino, WritebackFailure::OverQuota),
+                FsError::Conflict => self.fail_writeback(ino, WritebackFailure::Conflict),
                 FsError::Refused | FsError::Disk(_) if !error.is_damage() => {
                     self.drop_writeback(ino)
                 }

@@ -5,16 +5,18 @@
 //! come, and a removed file would keep its space until the daemon ends.
 
 use crate::caller::{Actor, Thread};
-use crate::handles;
+use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::metadata::MetadataChange;
 use crate::requests::names::publish;
 use crate::requests::past::FOR_EXEC;
 use crate::requests::privileges::refuse_privileged_program;
+use crate::requests::sharing::Opener;
 use crate::requests::threads::drive::{OnKill, operation};
-use crate::requests::translate::{self, errno};
+use crate::requests::translate::errno;
 use crate::requests::upcalls::MountUpcalls;
+use crate::{handles, helper};
 use fs::{Attributes, FsError, Ino, meters};
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyOpen, Request};
 use std::sync::atomic::Ordering;
@@ -53,7 +55,13 @@ impl Fuse {
         _kill: bool,
         reply: ReplyOpen,
     ) {
+        if self.context.helper.opens(ino.0, flags) {
+            let keeps_pages = FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_DIRECT_IO;
+            return reply.opened(helper::HANDLE, keeps_pages | FopenFlags::FOPEN_NOFLUSH);
+        }
+
         let caller = self.rights(request);
+        let copy = Unanswered::open(request, ino, flags);
         operation!(self, request, OPEN, |cx, start, thread| {
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else {
                 return;
@@ -71,11 +79,14 @@ impl Fuse {
             }
 
             let actor = cx.loss_guard.actor(Thread(thread)).await;
-            let result = cx
-                .open_found(thread, &actor, file, translate::open_flags(flags))
-                .await;
-            match result {
-                Ok(attributes) => {
+            let opener = Opener {
+                thread,
+                actor: &actor,
+                flags,
+                request: Some(&copy),
+            };
+            match cx.open_beside_others(opener, file).await {
+                Ok((attributes, _admission)) => {
                     if flags.0 & FOR_EXEC != 0 {
                         cx.keep_echoes_from_program(file).await;
                     }
@@ -143,6 +154,9 @@ impl Context {
         let needs_twins = self.writes_pages(flags) && !self.mappings.may_be_mapped(node);
         let handle = self.handles.open(node, writes, flags.0);
         self.mappings.opened(node, handle);
+        if flags.0 & FOR_EXEC != 0 {
+            self.handles.users.started(node, handle);
+        }
         self.loss_guard.opened(attributes.ino, handle, actor);
         if writes {
             self.cache.add_writer(node, Self::data(attributes));

@@ -189,6 +189,7 @@ impl Context {
         let began = self.mappings.begin();
         match write.kind {
             WriteKind::MmapWriteback => {
+                self.mappings.set_stores(ino.0, true);
                 write.payload = self
                     .mappings
                     .add_twins(ino.0, offset, length, write.payload);
@@ -279,8 +280,14 @@ impl Context {
 
         let result = self.modify(write.change(caller, at, direct), async |terms| {
             let is_contested = |found: &Attributes| self.mappings.is_contested(found, payload);
+            let may_overdraw = || {
+                self.mappings.overdraw(ino.0);
+                true
+            };
             let terms = Terms {
                 is_contested: &is_contested,
+                refuses_conflicts: is_writeback && self.guards_mappings(),
+                may_overdraw: &may_overdraw,
                 ..terms
             };
             // `fs` only commits the data to the cache. The write-behind of `sld` takes it to the

@@ -295,6 +295,10 @@ impl Context {
             return Err(Errno::ENOLCK);
         }
 
+        if kind != Some(LockKind::Write) && locks.holds(target, owner.0) == Some(LockKind::Write) {
+            self.share_stores(self.ino(node)).await;
+        }
+
         // A shared flock is released before it becomes exclusive, even if the exclusive one is then
         // refused. So two such upgrades at the same time do not wait for each other. See flock(2).
         let upgrades = space == LockSpace::Flock

@@ -8,6 +8,7 @@ use crate::kernel::cached::{Moment, ReplyKind};
 use crate::loss_guard::Source;
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, maker};
+use crate::requests::sharing::Opener;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use fs::{Caller, NewNode, meters};
@@ -52,18 +53,25 @@ impl Fuse {
                     if how == ReplyKind::New {
                         cx.admit_made(change, thread, &actor, &made, open_flags)
                             .await?;
-                        return Ok((made, how));
+                        return Ok((made, how, None));
                     }
 
                     // Another node has made the file.
                     cx.refuse_mappable(&caller, made.ino, flags).await?;
                     let made = cx.introduce(thread, Ok(made)).await?;
-                    let opened = cx.open_found(thread, &actor, made.ino, open_flags).await?;
-                    Ok((opened, how))
+                    let opener = Opener {
+                        thread,
+                        actor: &actor,
+                        flags,
+                        request: None,
+                    };
+                    let (opened, admission) =
+                        Box::pin(cx.open_beside_others(opener, made.ino)).await?;
+                    Ok((opened, how, Some(admission)))
                 };
 
                 match result.await {
-                    Ok((made, how)) => {
+                    Ok((made, how, _admission)) => {
                         let occasion = Occasion::entry(start, thread, how, Some((parent, &name)));
                         cx.created(occasion, &actor, &made, flags, reply);
                     }

@@ -13,6 +13,7 @@
 use crate::caller::{Actor, Thread};
 use crate::kernel::cached::ReplyKind;
 use crate::requests::context::Context;
+use fs::ops::Opened;
 use fs::{Attributes, Caller, FileKind, FsError, Ino, OpenFlags};
 use nix::libc;
 use parking_lot::Mutex;
@@ -143,20 +144,20 @@ impl Context {
         actor: &Actor,
         ino: Ino,
         flags: OpenFlags,
-    ) -> Result<Attributes, FsError> {
+    ) -> Result<Opened, FsError> {
         if flags.write {
             self.fs.require_writable(Some(actor.process))?;
         }
 
         let opened = self
             .fs
-            .open(ino, flags)
+            .open_beside_others(ino, flags)
             .await
             .map_err(|error| self.vanished.note(thread, error))?;
         self.vanished.forget(thread);
 
         let unclaimed = self.unclaimed(ino);
-        self.admit_open(actor, &opened, flags).await?;
+        self.admit_open(actor, &opened.attributes, flags).await?;
         unclaimed.claim();
         Ok(opened)
     }

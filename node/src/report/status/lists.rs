@@ -141,6 +141,7 @@ pub(super) fn filesystems(config: &Config, facts: &Facts) -> Vec<FsStatus> {
         class: config.choice_of(*id).data,
         structures: config.choice_of(*id).structures,
         events: config.event_period(*id).is_on(),
+        shared_mappings: config.shared_mappings.contains(id),
         spread: config.placement.spreads.get(id).cloned(),
         size_bytes: facts
             .space

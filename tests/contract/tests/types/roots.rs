@@ -55,6 +55,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::Config.revisions",
     "cluster::Config.rollbacks",
     "cluster::Config.safeguards",
+    "cluster::Config.shared_mappings",
     "cluster::Config.snapshots",
     "cluster::Config.stand_ins",
     "cluster::Config.timing_change",

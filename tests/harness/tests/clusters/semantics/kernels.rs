@@ -31,7 +31,7 @@ fn two_nodes() -> RealCluster {
     })
 }
 
-fn calls(cluster: &RealCluster, checks: &[&str]) {
+pub(super) fn calls(cluster: &RealCluster, checks: &[&str]) {
     let mut command = Command::new(source("tests/kernel/calls.py"));
     command.args(cluster.mounts()).args(checks);
     succeeds(command, LIMIT);

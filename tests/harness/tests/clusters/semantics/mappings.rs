@@ -12,6 +12,7 @@ use nix::libc;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -282,10 +283,10 @@ fn stores_preserve_adjacent_remote_writes() {
             "written anew",
             |f| {
                 f.set_len(0)
-                    .and_then(|()| f.write_all_at(b"all new", 0))
+                    .and_then(|()| f.write_all_at(b"all.new", 0))
                     .expect("a write")
             },
-            || b"all new".to_vec(),
+            || b"all.new".to_vec(),
         ),
         (
             "truncated and extended",
@@ -950,19 +951,12 @@ fn stores_without_space_are_a_reported_loss() {
     for name in ["limited/a", "limited/b", "limited/new", "c"] {
         write_synced(&here.join(name), b"");
     }
-    let dir = limited.display().to_string();
-    pulsar(&cluster, 1, &["quota", "set", &dir, "--size", "1M"]);
-    account(&cluster, 1, &limited);
 
-    assert_eq!(store_into_holes(&limited.join("a")), Some(libc::EDQUOT));
-    assert_eq!(store_into_holes(&limited.join("b")), Some(libc::EDQUOT));
     assert_eq!(fill(&here.join("filler")), Some(libc::ENOSPC));
-    assert_eq!(store_into_holes(&here.join("c")), Some(libc::ENOSPC));
-    let all = [
-        "over_quota /limited/a",
-        "over_quota /limited/b",
-        "no_space /c",
-    ];
+    for name in ["limited/a", "limited/b", "c"] {
+        assert_eq!(store_into_holes(&here.join(name)), Some(libc::ENOSPC));
+    }
+    let all = ["no_space /limited/a", "no_space /limited/b", "no_space /c"];
     soon("the losses have their files", || {
         lost_stores(&cluster) == all
     });
@@ -982,7 +976,7 @@ fn stores_without_space_are_a_reported_loss() {
     soon("one report is left", || lost_stores(&cluster) == all[..1]);
     let problems = || cluster.status(2).expect("a status")["problems"].to_string();
     let left = problems();
-    assert!(left.contains("quota was exceeded"), "{left}");
+    assert!(left.contains("was full"), "{left}");
     assert!(!left.contains("programs_barred"), "{left}");
 
     fs::remove_file(limited.join("a")).expect("a removal");
@@ -1030,8 +1024,34 @@ fn sqlite_outlives_a_full_file_system() {
     assert!(sqlite.wait().expect("SQLite ends").success());
 }
 
-/// Two nodes, and the first one's path of a directory whose quota is 2 MiB.
-fn cluster_with_quota() -> (RealCluster, PathBuf) {
+/// Two nodes, and the first one's path of a directory with these files. No space is left for them.
+fn full_cluster(names: &[impl AsRef<str>]) -> (RealCluster, PathBuf) {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        disk_size: "128M",
+        ..Options::default()
+    });
+    let limited = cluster.mount(1).join("limited");
+    fs::create_dir(&limited).expect("a directory");
+    for name in names {
+        File::create(limited.join(name.as_ref())).expect("a file");
+    }
+
+    assert_eq!(fill(&cluster.mount(1).join("filler")), Some(libc::ENOSPC));
+    (cluster, limited)
+}
+
+/// semantics.md: "Stores that a program has already made may exceed a quota."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn stores_beyond_a_quota_stop_their_program() {
+    const JOB: &str = "
+import mmap, os, sys
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT); os.ftruncate(file, 64 << 20)
+pages = mmap.mmap(file, 0); pages[:4 << 20] = b'x' * (4 << 20); pages.flush()
+assert os.pread(file, 5, 32 << 20) == bytes(5) == open(sys.argv[1], 'rb').read()[-5:]
+pages[0] = ord('y'); pages.flush(); os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+pages[48 << 20] = 1";
     let cluster = RealCluster::up(&Options {
         nodes: 2,
         ..Options::default()
@@ -1041,22 +1061,28 @@ fn cluster_with_quota() -> (RealCluster, PathBuf) {
     let dir = limited.display().to_string();
     pulsar(&cluster, 1, &["quota", "set", &dir, "--size", "2M"]);
     account(&cluster, 1, &limited);
-    (cluster, limited)
+
+    let mut job = Command::new("python3");
+    let ended = job.args(["-c", JOB]).arg(limited.join("result")).status();
+    assert_eq!(ended.expect("it runs").signal(), Some(libc::SIGBUS));
+
+    let result = fs::read(cluster.mount(2).join("limited/result")).expect("a read");
+    assert!(result[0] == b'y' && result[1..4 << 20].iter().all(|byte| *byte == b'x'));
+    assert!(lost_stores(&cluster).is_empty());
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_refused_file_keeps_its_report() {
-    let (cluster, limited) = cluster_with_quota();
-    let [emptied, removed] = ["emptied", "removed"].map(|name| limited.join(name));
-    write_synced(&emptied, b"");
-    write_synced(&removed, b"");
-    assert_eq!(store_into_holes(&emptied), Some(libc::EDQUOT));
+    let names = ["emptied", "removed"];
+    let (cluster, limited) = full_cluster(&names);
+    let [emptied, removed] = names.map(|name| limited.join(name));
+    assert_eq!(store_into_holes(&emptied), Some(libc::ENOSPC));
     let there = cluster.mount(2).join("limited");
     write_synced(&there.join("emptied"), b"");
 
     // When a later report has ended, the node has also looked at the first file.
-    assert_eq!(store_into_holes(&removed), Some(libc::EDQUOT));
+    assert_eq!(store_into_holes(&removed), Some(libc::ENOSPC));
     fs::remove_file(&removed).expect("a removal");
     soon("the later report ends", || {
         let losses = lost_stores(&cluster);
@@ -1064,26 +1090,24 @@ fn a_refused_file_keeps_its_report() {
     });
 
     File::open(&emptied).expect_err("the mount has not seen the truncation");
-    assert_eq!(lost_stores(&cluster), ["over_quota /limited/emptied"]);
+    assert_eq!(lost_stores(&cluster), ["no_space /limited/emptied"]);
 }
 
 /// A download moves to its final place, and a sound file takes its old name.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn the_report_follows_a_renamed_file() {
-    let (cluster, limited) = cluster_with_quota();
-    write_synced(&limited.join("part"), b"");
-    write_synced(&limited.join("sound"), b"");
-    assert_eq!(store_into_holes(&limited.join("part")), Some(libc::EDQUOT));
+    let (cluster, limited) = full_cluster(&["part", "sound"]);
+    assert_eq!(store_into_holes(&limited.join("part")), Some(libc::ENOSPC));
     soon("the loss has its file", || {
-        lost_stores(&cluster) == ["over_quota /limited/part"]
+        lost_stores(&cluster) == ["no_space /limited/part"]
     });
 
     let there = cluster.mount(2).join("limited");
     fs::rename(there.join("part"), there.join("done")).expect("a rename");
     fs::rename(there.join("sound"), there.join("part")).expect("a rename");
     soon("the loss has the new path", || {
-        lost_stores(&cluster) == ["over_quota /limited/done"]
+        lost_stores(&cluster) == ["no_space /limited/done"]
     });
 }
 
@@ -1092,21 +1116,20 @@ fn the_report_follows_a_renamed_file() {
 fn losses_count_the_files_beyond_their_list() {
     const LISTED: usize = 256;
     const BYTES: usize = 16 * PAGE;
-    let (cluster, limited) = cluster_with_quota();
-    let paths = Vec::from_iter((0..LISTED + 3).map(|number| limited.join(number.to_string())));
-    for path in &paths {
-        let file = File::create(path).expect("a file");
-        file.set_len(BYTES as u64).expect("a hole");
-    }
-    assert_eq!(fill(&limited.join("filler")), Some(libc::EDQUOT));
+    // The file system may find a few more blocks, which the first files get.
+    let names = Vec::from_iter((0..2 * LISTED).map(|number| number.to_string()));
+    let (cluster, limited) = full_cluster(&names);
 
-    for path in &paths {
-        let file = sys::open(path, true, 0).expect("it opens");
+    let is_refused = |name: &&String| {
+        let file = sys::open(&limited.join(name), true, 0).expect("it opens");
+        file.set_len(BYTES as u64).expect("a hole");
         let mut map = Mapping::new(&file, BYTES, true).expect("mmap succeeds");
         // The kernel can write the first pages back before the last store, which then fails.
         let _ = map.store(0, &[7; BYTES]);
-        map.sync().expect_err("the stores do not fit");
-    }
+        map.sync().is_err()
+    };
+    let refused = names.iter().filter(is_refused).take(LISTED + 3);
+    assert_eq!(refused.count(), LISTED + 3);
     let count = "3 file(s) are not listed";
     assert!(pulsar(&cluster, 2, &["losses"]).contains(count));
 

@@ -1,0 +1,124 @@
+//! Tells other mounts how this one's programs use a file, and fetches their stores from the kernel.
+
+use crate::handles::library::Library;
+use crate::handles::users::Access;
+use crate::helper::Inode;
+use crate::requests::context::Context;
+use fs::Ino;
+use sld::{FileUse, Question, Storer};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The time that a program gets between its open and its first store. No request announces either
+/// its mapping or that store.
+const FIRST_STORE: Duration = Duration::from_millis(50);
+/// How often the mount looks whether such a program has closed the file.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+impl Context {
+    /// Answers the question of another mount.
+    pub(crate) async fn tell_use(&self, ino: Ino, question: Question) -> FileUse {
+        let node = ino.0;
+        let users = &self.handles.users;
+        let opens_to_store = users.is_opening(node, Access::ReadsAndWrites);
+        let opens_to_write = opens_to_store || users.is_opening(node, Access::Writes);
+        let mut found = FileUse {
+            runs: users.is_opening(node, Access::Runs) || users.is_running(node),
+            writes: opens_to_write || self.has_writer(node),
+            can_store: opens_to_store || self.mappings.may_be_mapped(node),
+            storer: None,
+        };
+        if !found.can_store || self.takes_turns_at(ino).await {
+            found.can_store = false;
+            return found;
+        }
+
+        match question {
+            Question::Use => {}
+            Question::Fetch => self.fetch_stores(node).await,
+            Question::Stores if self.has_stores(node) => {}
+            Question::Stores => {
+                self.await_first_stores(node).await;
+                self.fetch_stores(node).await;
+            }
+        }
+        found.storer = self.has_stores(node).then(|| self.storer(ino));
+        found
+    }
+
+    pub(super) fn has_writer(&self, node: u64) -> bool {
+        self.cache.sizes(node, |_| ()).is_some()
+    }
+
+    /// After a loss, the mount refuses all further stores.
+    pub(super) fn has_stores(&self, node: u64) -> bool {
+        self.mappings.has_stores(node) && !self.loss_guard.has_spoiled(node)
+    }
+
+    fn storer(&self, ino: Ino) -> Storer {
+        let process = self.loss_guard.living_mapper(ino);
+        Storer {
+            node: self.node,
+            pid: process.map_or(0, |process| process.0),
+            name: process.and_then(|process| process.program()),
+        }
+    }
+
+    /// Whether a file is the shared memory of a database whose turn this mount has. No other node
+    /// uses its contents meanwhile.
+    async fn takes_turns_at(&self, ino: Ino) -> bool {
+        for library in Library::ALL {
+            if self.handles.turns.is_held(ino.0, library)
+                && library.owns(&self.fs, ino).await == Ok(true)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Later openers do not count, or a busy mount would never answer.
+    async fn await_first_stores(&self, node: u64) {
+        let asked = Instant::now();
+        let is_recent = |opened: Instant| opened.elapsed() < FIRST_STORE;
+        while self.mappings.last_open(node, asked).is_some_and(is_recent) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Call this before a program gives up a write lock. The next holder relies on its stores.
+    pub(crate) async fn share_stores(&self, ino: Ino) {
+        if !self.may_have_dirty_pages(ino.0) {
+            return;
+        }
+        // A later opener asks for the stores.
+        let is_alone =
+            !self.siblings.has_others() && self.fs.disk().is_open_only_here(ino.object());
+        if self.can_ask() && !is_alone && !Box::pin(self.takes_turns_at(ino)).await {
+            Box::pin(self.fetch_stores(ino.0)).await;
+        }
+    }
+
+    /// Returns when the file has all that programs have stored into its mappings, or the mount has
+    /// reported their loss.
+    async fn fetch_stores(&self, node: u64) {
+        let Some(generation) = self
+            .cache
+            .generation(node)
+            .filter(|_| self.may_have_dirty_pages(node))
+        else {
+            return;
+        };
+
+        let _pass = self.quiescer.enter_unlisted().await;
+        let device = self.invalidator.device_number();
+        if let Err(error) = self
+            .helper
+            .write_back(device, Inode { node, generation })
+            .await
+        {
+            tracing::debug!(node, %error, "a purge must fetch the stores into a mapping");
+            self.invalidator.launder(vec![node]).await;
+        }
+    }
+}

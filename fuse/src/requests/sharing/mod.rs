@@ -1,0 +1,74 @@
+//! Lets the mounts that have one file open take account of each other. Each kernel knows only its
+//! own programs.
+//!
+//! A writer opens under the exclusive token. So each token tells whether another node may write,
+//! and a node that works alone asks nobody. Otherwise the mount sends all others a [`Question`].
+//! A separate mount on this node counts as another node.
+//!
+//! Invariants:
+//! - A mount asks without the token of the file.
+//! - A caller that holds the inode's lock in the kernel asks no question that needs that lock.
+//!
+//! Excludes: the databases that take turns (`locks::turns`).
+
+mod answers;
+mod opens;
+
+pub(crate) use opens::{Opener, WithoutWriters};
+
+use super::context::Context;
+use cluster::config::Level;
+use fs::{FsError, Ino};
+use sld::{FileUse, Question, Storer};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Returns whether the file system has the setting `mappings=shared`.
+pub type SharesMappings = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// Tells the administrator of an open that has failed. Must return at once.
+pub type OnRefusedOpen = Arc<dyn Fn(RefusedOpen) + Send + Sync>;
+
+/// An open that has waited in vain for the stores of another node.
+#[derive(Clone, Debug)]
+pub struct RefusedOpen {
+    /// The file.
+    pub ino: Ino,
+    /// The process whose open has failed.
+    pub pid: u32,
+    /// Its name, as the program itself has chosen it.
+    pub name: Option<String>,
+    /// How long it has waited.
+    pub waited: Duration,
+    /// The program in its way.
+    pub storer: Storer,
+}
+
+impl Context {
+    /// Whether all nodes answer questions.
+    fn can_ask(&self) -> bool {
+        self.notices.is_some() && self.fs.disk().level() >= Level::GUARDS
+    }
+
+    /// Whether only one node at a time may store into the mappings of a file.
+    pub(crate) fn guards_mappings(&self) -> bool {
+        self.can_ask() && !(self.shares_mappings)()
+    }
+
+    /// Asks the other mounts of this node, and with `everywhere` those of all other nodes.
+    async fn ask(
+        &self,
+        ino: Ino,
+        question: Question,
+        everywhere: bool,
+    ) -> Result<FileUse, FsError> {
+        let mut all = FileUse::default();
+        for sibling in self.siblings.others(self.id) {
+            all = all.join(sibling.answer(ino, question).await);
+        }
+        if let Some(notices) = self.notices.as_ref().filter(|_| everywhere) {
+            all = all.join(notices.ask(ino.object(), question).await?);
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,304 @@
+//! Checks an open against the programs of other nodes.
+//!
+//! - Each open gets the stores that these have made into mappings.
+//! - Nobody writes a running program, and nobody runs a file that is being written.
+//! - An open for reading and writing waits while they have stores that they have neither synced nor
+//!   unmapped. Such programs share memory, which two machines cannot do.
+
+use super::RefusedOpen;
+use crate::caller::{Actor, Thread};
+use crate::handles::users::{Access, Opening};
+use crate::kernel::cached::Moment;
+use crate::kernel::unanswered::Unanswered;
+use crate::requests::context::Context;
+use crate::requests::past::FOR_EXEC;
+use crate::requests::translate;
+use fs::{Attributes, FsError, Ino};
+use fuser::{OpenAccMode, OpenFlags};
+use lru::LruCache;
+use parking_lot::Mutex;
+use sld::calls::{Cause, waiting_for};
+use sld::{Mode, ObjectId, Question, Storer, TokenSet};
+use std::num::NonZeroUsize;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long an open waits for the stores of another node.
+const STORES_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The longest pause between two questions meanwhile.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// How long `ETXTBSY` takes. The kernel reports a close only after it has returned, and a script
+/// may continue on another node at once.
+const CLOSE_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// The tasks from this number on let the openers of a file take turns.
+const FIRST_TURN: u32 = 1 << 31;
+/// Files share these turns, so that their tokens take little memory.
+const TURNS: u64 = 1021;
+
+const WITHOUT_WRITERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+/// A node that returns takes no token for its open files, so an answer must also expire.
+const ANSWER_LASTS: Duration = Duration::from_secs(1);
+
+/// The files that no other node has had open for writing at the last question. A master can list
+/// an open for long after its close, and a web server would then ask for each request.
+#[derive(Debug)]
+pub(crate) struct WithoutWriters(Mutex<LruCache<u64, (Moment, Instant)>>);
+
+impl Default for WithoutWriters {
+    fn default() -> Self {
+        WithoutWriters(Mutex::new(LruCache::new(WITHOUT_WRITERS_MAX)))
+    }
+}
+
+/// A program that opens a file.
+#[derive(Clone, Copy)]
+pub(crate) struct Opener<'a> {
+    pub(crate) thread: u32,
+    pub(crate) actor: &'a Actor,
+    pub(crate) flags: OpenFlags,
+    /// `None` if the call holds the lock of a directory, and so must not wait for long.
+    pub(crate) request: Option<&'a Unanswered>,
+}
+
+/// An open that the other nodes allow. Keep this until the open has its handle.
+pub(crate) struct Admission<'a> {
+    _opening: Option<Opening<'a>>,
+    _turn: Option<TokenSet>,
+}
+
+/// The result of the questions.
+enum Verdict {
+    /// With `has_fetched`, the file may have changed.
+    Free {
+        has_fetched: bool,
+        turn: Option<TokenSet>,
+    },
+    TextBusy,
+    Mapped(Storer),
+}
+
+impl Verdict {
+    fn free(has_fetched: bool) -> Verdict {
+        Verdict::Free {
+            has_fetched,
+            turn: None,
+        }
+    }
+}
+
+fn access_of(flags: OpenFlags) -> Access {
+    match flags.acc_mode() {
+        OpenAccMode::O_RDONLY if flags.0 & FOR_EXEC != 0 => Access::Runs,
+        OpenAccMode::O_RDONLY => Access::Reads,
+        OpenAccMode::O_WRONLY => Access::Writes,
+        OpenAccMode::O_RDWR => Access::ReadsAndWrites,
+    }
+}
+
+impl Context {
+    /// Opens a file for a program, as soon as the programs of the other nodes allow it.
+    ///
+    /// # Errors
+    /// `TextBusy`, `Busy` after the wait for stores, `Interrupted`, and those of the open.
+    pub(crate) async fn open_beside_others(
+        &self,
+        opener: Opener<'_>,
+        file: Ino,
+    ) -> Result<(Attributes, Admission<'_>), FsError> {
+        let access = access_of(opener.flags);
+        let flags = translate::open_flags(opener.flags);
+        let mut first_refusal = None;
+        loop {
+            let _opening = self.handles.users.begin_open(file.0, access);
+            let start = self.cache.begin();
+            let opened = self
+                .open_found(opener.thread, opener.actor, file, flags)
+                .await?;
+            let is_shared = opened.may_be_shared && !self.lacks_writers(file, access);
+            if !is_shared && !self.siblings.has_others() || !self.can_ask() {
+                return Ok((
+                    opened.attributes,
+                    Admission {
+                        _opening,
+                        _turn: None,
+                    },
+                ));
+            }
+
+            // The boxes keep the futures of all other opens small.
+            let unclaimed = self.unclaimed(file);
+            let verdict = Box::pin(self.consult_others(file, access, start, is_shared)).await?;
+            let storer = match verdict {
+                Verdict::Free { has_fetched, turn } => {
+                    let attributes = if has_fetched {
+                        self.fs.attributes(file).await?
+                    } else {
+                        opened.attributes
+                    };
+                    unclaimed.claim();
+                    return Ok((
+                        attributes,
+                        Admission {
+                            _opening,
+                            _turn: turn,
+                        },
+                    ));
+                }
+                Verdict::TextBusy => None,
+                Verdict::Mapped(storer) => Some(storer),
+            };
+
+            // A restart may take over the request while it waits, so it must hold nothing.
+            drop(_opening);
+            unclaimed.claim();
+            self.fs.close(file).await?;
+            let waited = first_refusal.get_or_insert_with(Instant::now).elapsed();
+            match storer {
+                None => self.await_close(waited).await?,
+                Some(storer) => Box::pin(self.await_sync(opener, file, storer, waited)).await?,
+            }
+        }
+    }
+
+    /// Call this before a truncation by name, and keep the result until that has ended.
+    pub(crate) async fn admit_truncation(&self, file: Ino) -> Result<Option<Opening<'_>>, FsError> {
+        if self.has_writer(file.0) || !self.can_ask() {
+            return Ok(None);
+        }
+
+        let began = Instant::now();
+        loop {
+            let opening = self.handles.users.begin_open(file.0, Access::Writes);
+            let tokens = self
+                .fs
+                .disk()
+                .acquire(&[(file.object(), Mode::Exclusive)])
+                .await?;
+            let is_shared = self.fs.disk().open_elsewhere(file.object()) != Some(false);
+            drop(tokens);
+            if !self.ask(file, Question::Use, is_shared).await?.runs {
+                return Ok(opening);
+            }
+            drop(opening);
+            self.await_close(began.elapsed()).await?;
+        }
+    }
+
+    /// Whether an earlier answer spares this open its question.
+    fn lacks_writers(&self, file: Ino, access: Access) -> bool {
+        let answered = self.without_writers.0.lock().get(&file.0).copied();
+        matches!(access, Access::Reads | Access::Runs)
+            && answered.is_some_and(|(start, at)| {
+                at.elapsed() < ANSWER_LASTS && self.cache.is_unrevoked_since(file.0, start)
+            })
+    }
+
+    /// `is_shared`: other nodes may have the file open.
+    async fn consult_others(
+        &self,
+        file: Ino,
+        access: Access,
+        start: Moment,
+        is_shared: bool,
+    ) -> Result<Verdict, FsError> {
+        // A mount that has stores itself would wait for a node that may wait for it.
+        let may_wait =
+            access == Access::ReadsAndWrites && self.guards_mappings() && !self.has_stores(file.0);
+        let first = if may_wait {
+            Question::Use
+        } else {
+            Question::Fetch
+        };
+        let asked_at = Instant::now();
+        let others = self.ask(file, first, is_shared).await?;
+        if is_shared && !others.writes {
+            self.without_writers.0.lock().put(file.0, (start, asked_at));
+        }
+
+        let is_text_busy = match access {
+            Access::Reads => false,
+            Access::Runs => others.writes,
+            Access::Writes | Access::ReadsAndWrites => others.runs,
+        };
+        if is_text_busy {
+            return Ok(Verdict::TextBusy);
+        }
+        if !may_wait || !others.can_store {
+            return Ok(Verdict::free(others.can_store));
+        }
+        if let Some(storer) = others.storer {
+            return Ok(Verdict::Mapped(storer));
+        }
+
+        // Two programs that start together would each find no store of the other.
+        let turn = self
+            .fs
+            .disk()
+            .acquire(&[(self.turn_of(file), Mode::Exclusive)])
+            .await?;
+        Ok(
+            match self.ask(file, Question::Stores, is_shared).await?.storer {
+                Some(storer) => Verdict::Mapped(storer),
+                None => Verdict::Free {
+                    has_fetched: true,
+                    turn: Some(turn),
+                },
+            },
+        )
+    }
+
+    fn turn_of(&self, file: Ino) -> ObjectId {
+        let fs = self.fs.disk().calls().map_or(0, |(_, id)| id.0);
+        ObjectId::Task(fs, FIRST_TURN + (file.0 % TURNS) as u32)
+    }
+
+    /// The pauses differ between the nodes, so that two openers do not keep meeting.
+    async fn await_close(&self, waited: Duration) -> Result<(), FsError> {
+        if waited >= CLOSE_WAIT_MAX {
+            return Err(FsError::TextBusy);
+        }
+        sleep(waited + Duration::from_millis(1 + u64::from(self.node.0 % 8))).await;
+        Ok(())
+    }
+
+    /// Pauses before the next question, or ends the wait.
+    async fn await_sync(
+        &self,
+        opener: Opener<'_>,
+        file: Ino,
+        storer: Storer,
+        waited: Duration,
+    ) -> Result<(), FsError> {
+        let Some(request) = opener.request.filter(|_| waited < STORES_WAIT_MAX) else {
+            let pid = opener.actor.process;
+            let name = Thread(pid).program();
+            (self.on_refused_open)(RefusedOpen {
+                ino: file,
+                pid,
+                name,
+                waited,
+                storer,
+            });
+            return Err(FsError::Busy);
+        };
+
+        let pausing = pin!(async {
+            // Few programs expect `EINTR` from an open, so routine signals wait.
+            let interrupted = async {
+                self.waits.interrupted(request.id()).await;
+                Thread(opener.thread).urgently_interrupted().await;
+            };
+            let pause = (waited / 2).clamp(Duration::from_millis(2), PAUSE_MAX);
+            tokio::select! {
+                biased;
+                () = interrupted => Err(FsError::Interrupted),
+                () = sleep(pause) => Ok(()),
+            }
+        });
+        self.quiescer
+            .wait_outside(request, waiting_for(Cause::Lock, pausing))
+            .await
+    }
+}

@@ -1,0 +1,54 @@
+//! The questions that a node asks all others about a file, and their answers.
+//!
+//! They need `Level::GUARDS`.
+
+use serde::{Deserialize, Serialize};
+
+/// What a mount must do before it says how its programs use a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    /// Nothing.
+    Use,
+    /// It writes back what programs have stored into mappings.
+    Fetch,
+    /// Like `Fetch`, but it first gives the newest openers the time for their first store. It
+    /// skips both if it knows of a store already.
+    Stores,
+}
+
+/// How the programs of a node use a file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileUse {
+    /// A program runs the file.
+    pub runs: bool,
+    /// A program has it open for writing.
+    pub writes: bool,
+    /// A program could store into a mapping of it.
+    pub can_store: bool,
+    /// A program that has stores which it has neither synced nor unmapped.
+    pub storer: Option<Storer>,
+}
+
+/// A program that has stored into a mapping.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Storer {
+    /// Its node.
+    pub node: cluster::NodeId,
+    /// Its process id; 0 if the node cannot tell.
+    pub pid: u32,
+    /// Its name, as the program itself has chosen it.
+    pub name: Option<String>,
+}
+
+impl FileUse {
+    /// The use by the programs of both answers.
+    #[must_use]
+    pub fn join(self, other: FileUse) -> FileUse {
+        FileUse {
+            runs: self.runs || other.runs,
+            writes: self.writes || other.writes,
+            can_store: self.can_store || other.can_store,
+            storer: self.storer.or(other.storer),
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! How stores into a shared mapping reach other nodes, and when a second program must wait for
+//! them. The tests need root and /dev/fuse. `ci` runs them.
+//!
+//! A test keeps no descriptor beside a mapping. Each program that it starts would close that, and
+//! so write the stores back.
+
+use crate::common::{SOON, pulsar, soon, wait_events, write_synced};
+use harness::cluster::{Options, RealCluster, within};
+use harness::sys::{self, LockKind, LockMode, Mapping};
+use nix::libc;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::fs::{self, File};
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
+
+const PAGE: usize = 4096;
+
+/// The paths of a new file of one page on the first two nodes.
+fn new_file(cluster: &RealCluster) -> [PathBuf; 2] {
+    let paths = [1, 2].map(|node| cluster.mount(node).join("mapped"));
+    write_synced(&paths[0], &[0; PAGE]);
+    paths
+}
+
+fn open(path: &Path) -> File {
+    sys::open(path, true, 0).expect("it opens")
+}
+
+fn map(path: &Path) -> Mapping {
+    Mapping::new(&open(path), PAGE, true).expect("mmap succeeds")
+}
+
+fn map_and_store(path: &Path) -> Mapping {
+    let mut mapping = map(path);
+    mapping.store(0, b"S").expect("a store");
+    mapping
+}
+
+/// A program that opens a file for reading and writing, and ends.
+struct Opener(Child);
+
+impl Opener {
+    #[track_caller]
+    fn waits_for(path: &Path) -> Opener {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", ": <>\"$0\""]).arg(path);
+        let mut opener = Opener(shell.spawn().expect("a shell"));
+        opener.assert_waits();
+        opener
+    }
+
+    #[track_caller]
+    fn assert_waits(&mut self) {
+        std::thread::sleep(Duration::from_secs(1));
+        assert_eq!(self.0.try_wait().expect("its state"), None);
+    }
+
+    fn end(mut self) -> ExitStatus {
+        within(SOON, "the open", move || self.0.wait().expect("it ends"))
+    }
+}
+
+/// semantics.md: "An `open` on another node gets all stores so far."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn copies_get_unsynced_stores() {
+    let cluster = RealCluster::up(&Options::default());
+    let [near, far] = new_file(&cluster);
+    let mut mapping = map(&near);
+
+    for round in 1..=20 {
+        mapping.store(100, &[round]).expect("a store");
+        assert_eq!(fs::read(&far).expect("a copy")[100], round);
+    }
+}
+
+/// semantics.md: "So does the next holder of a write lock."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn counters_under_locks_lose_nothing() {
+    let cluster = RealCluster::up(&Options::default());
+    let files = new_file(&cluster).map(|path| open(&path));
+    let count = |file: &File, kind| {
+        let mut mapping = Mapping::new(file, PAGE, true).expect("mmap succeeds");
+        for _ in 0..50 {
+            sys::lock(file, kind, LockMode::Write, 0, 0, true).expect("a lock");
+            let count = mapping.load(0, 1).expect("a load")[0];
+            mapping.store(0, &[count + 1]).expect("a store");
+            sys::lock(file, kind, LockMode::Unlock, 0, 0, true).expect("an unlock");
+        }
+    };
+
+    for kind in [LockKind::Process, LockKind::Flock] {
+        std::thread::scope(|scope| {
+            for file in &files {
+                scope.spawn(move || count(file, kind));
+            }
+        });
+    }
+    let counted = fs::read(cluster.mount(3).join("mapped")).expect("a read");
+    assert_eq!(counted[0], 200);
+}
+
+/// semantics.md: "An `open` for reading and writing waits while another node has stores that it has
+/// neither synced nor unmapped."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_second_program_waits_for_stores() {
+    let cluster = RealCluster::up(&Options::default());
+    let [near, far] = new_file(&cluster);
+
+    let mut mapping = map(&near);
+    mapping.load(0, 1).expect("a load");
+    drop(open(&far));
+
+    mapping.store(0, b"S").expect("a store");
+    let opener = Opener::waits_for(&far);
+    assert_eq!(fs::read(&far).expect("readers do not wait")[0], b'S');
+    mapping.sync().expect("msync");
+    assert!(opener.end().success());
+
+    mapping.store(0, b"T").expect("a store");
+    let killed = Opener::waits_for(&far);
+    let pid = Pid::from_raw(killed.0.id().cast_signed());
+    kill(pid, Signal::SIGTERM).expect("a signal");
+    assert_eq!(killed.end().signal(), Some(libc::SIGTERM));
+
+    let opener = Opener::waits_for(&far);
+    drop(mapping);
+    assert!(opener.end().success());
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_wait_outlives_daemons() {
+    let Some(cluster) = crate::mounts::handover::cluster() else {
+        return;
+    };
+    let [near, far] = new_file(&cluster);
+    let _mapping = map_and_store(&near);
+    let mut opener = Opener::waits_for(&far);
+
+    for node in [1, 2] {
+        pulsar(&cluster, node, &["restart"]);
+        opener.assert_waits();
+    }
+    cluster.verb("crash", &[1]);
+    cluster.start(&[1]);
+    cluster.wait_healthy();
+    let later = Opener::waits_for(&far);
+
+    cluster.kill(&[1]);
+    assert!(opener.end().success());
+    assert!(later.end().success());
+}
+
+/// semantics.md: "After 60 s it fails with `EBUSY`, and an event names both programs."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_wait_ends_with_advice() {
+    let cluster = RealCluster::up(&Options::default());
+    let [near, far] = new_file(&cluster);
+    let _mapping = map_and_store(&near);
+
+    let refused = sys::open(&far, true, 0).expect_err("the stores stay unsynced");
+    assert_eq!(refused.raw_os_error(), Some(libc::EBUSY));
+    let event = wait_events(&cluster, "ebusy").remove(0);
+    let program = format!("process {}", std::process::id());
+    assert_eq!(event.matches(&program).count(), 2, "{event}");
+    assert!(event.contains("dev:/mapped"), "{event}");
+    assert!(event.contains("fs set dev mappings=shared"), "{event}");
+
+    pulsar(&cluster, 2, &["fs", "set", "dev", "mappings=shared"]);
+    assert_eq!(map(&far).load(0, 1).expect("a load"), b"S");
+}
+
+/// semantics.md: "If two nodes have changed the same byte, the later page is refused."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn two_stores_into_one_byte_are_reported() {
+    let cluster = RealCluster::up(&Options::default());
+    let paths = new_file(&cluster);
+    let mut mappings = paths.each_ref().map(|path| map(path));
+    for (mapping, byte) in mappings.iter_mut().zip([b"1", b"2"]) {
+        mapping.store(0, byte).expect("a store");
+    }
+
+    mappings[0].sync().expect("msync");
+    let refused = mappings[1].sync().expect_err("a conflict");
+    assert_eq!(refused.raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::read(&paths[0]).expect("a read")[0], b'1');
+    soon("the loss has its file", || {
+        pulsar(&cluster, 3, &["losses"]).contains("mapped")
+    });
+}
