@@ -44,6 +44,7 @@
 //! Excludes: notifications (`invalidate`), the requests themselves (`requests`), and which replies
 //! may still be in flight (`replies`).
 
+mod ends;
 pub(crate) mod naming;
 mod owners;
 pub(crate) mod saved;

@@ -407,7 +407,12 @@ impl Invalidator {
         if is_ours && !self.recognises.load(Ordering::Relaxed) {
             self.recognises.store(true, Ordering::SeqCst);
         }
-        is_ours
+        is_ours || self.is_guest(thread)
+    }
+
+    /// Whether a request comes from one of our own threads that a READ waits for.
+    pub(crate) fn is_guest(&self, thread: u32) -> bool {
+        self.probe.is_guest(thread)
     }
 
     /// Records the reply that one of our own threads is about to get.
@@ -418,7 +423,7 @@ impl Invalidator {
     /// Whether requests of our own threads are recognised. They are not if the kernel uses
     /// different thread ids than this process sees. Such a request could then wait for itself. So
     /// before anything waits for these threads, they ask for the root, which is never doubtful.
-    async fn can_recognise(&self) -> Result<(), ProbeError> {
+    pub(crate) async fn can_recognise(&self) -> Result<(), ProbeError> {
         // Later callers wait for the first one's result. If it fails, the next one tries again.
         let greet = || async {
             let (done, wait) = oneshot::channel();

@@ -61,6 +61,14 @@ impl Notifier {
         }
     }
 
+    /// Makes a notifier for the sizes of files.
+    pub(crate) fn for_sizes(invalidator: &Invalidator, quiescer: Arc<Quiescer>) -> Notifier {
+        Notifier {
+            thread_name: "pulsar-sizes",
+            ..Notifier::new(invalidator, quiescer)
+        }
+    }
+
     /// Runs a job. It continues if the caller stops waiting, and must own no descriptor, except
     /// through the mount's cache.
     ///

@@ -25,7 +25,7 @@ use nix::fcntl::{AtFlags, OFlag, open, openat};
 use nix::libc;
 use nix::sys::stat::Mode;
 use nix::unistd::{fchownat, gettid};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -69,6 +69,21 @@ pub(crate) struct Probe {
     replies: Mutex<HashMap<u32, FileAttr>>,
     /// The inode that each thread is retiring.
     retiring: Mutex<HashMap<u32, u64>>,
+    /// The threads beside the lanes that are probing.
+    guests: RwLock<Vec<u32>>,
+}
+
+/// While this exists, the mount recognises the requests of a thread that is no lane.
+pub(crate) struct Guest<'a> {
+    probe: &'a Probe,
+    pub(crate) thread: u32,
+}
+
+impl Drop for Guest<'_> {
+    fn drop(&mut self) {
+        let mut guests = self.probe.guests.write();
+        guests.retain(|thread| *thread != self.thread);
+    }
 }
 
 impl Probe {
@@ -79,7 +94,22 @@ impl Probe {
             device: Mutex::default(),
             replies: Mutex::default(),
             retiring: Mutex::default(),
+            guests: RwLock::default(),
         }
+    }
+
+    /// Call this on the thread.
+    pub(crate) fn admit_guest(&self) -> Guest<'_> {
+        let thread = gettid().as_raw().cast_unsigned();
+        self.guests.write().push(thread);
+        Guest {
+            probe: self,
+            thread,
+        }
+    }
+
+    pub(crate) fn is_guest(&self, thread: u32) -> bool {
+        self.guests.read().contains(&thread)
     }
 
     /// Records the mount's device. No probe runs before this call.
@@ -127,7 +157,7 @@ impl Probe {
         let directories = self.directories.lock().clone();
         let mut failure = Errno::ENOTSUP;
         for directory in &*directories {
-            match self.open_root(directory) {
+            match self.open_root(directory, OFlag::O_RDONLY) {
                 Ok(root) => return open_inode(&root, ino, generation),
                 Err(error) => failure = error,
             }
@@ -135,17 +165,35 @@ impl Probe {
         Err(failure)
     }
 
-    fn open_root(&self, directory: &Path) -> nix::Result<OwnedFd> {
+    /// Whether a probe would find the mount. This sends no request.
+    pub(crate) fn sees_mount(&self) -> bool {
+        let directories = self.directories.lock().clone();
+        let mut directories = directories.iter();
+        directories.any(|directory| self.open_root(directory, OFlag::O_PATH).is_ok())
+    }
+
+    fn open_root(&self, directory: &Path, access: OFlag) -> nix::Result<OwnedFd> {
         let device = self.device().ok_or(Errno::EAGAIN)?;
         let root = open(
             directory,
-            OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC,
+            access | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC,
             Mode::empty(),
         )?;
         if statx(&root, libc::AT_STATX_DONT_SYNC)?.0 != device {
             return Err(Errno::EXDEV);
         }
         Ok(root)
+    }
+
+    /// Lets `look` read the size that the kernel has cached. That waits for no page.
+    pub(crate) fn with_cached_size<T>(
+        &self,
+        ino: u64,
+        generation: u64,
+        look: impl FnOnce(&dyn Fn() -> nix::Result<u64>) -> nix::Result<T>,
+    ) -> nix::Result<T> {
+        let inode = self.open(ino, generation)?;
+        look(&|| Ok(statx(&inode, libc::AT_STATX_DONT_SYNC)?.1.size))
     }
 
     /// Makes the kernel look up a name in a directory. Waits for the directory's lock.

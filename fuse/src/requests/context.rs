@@ -5,6 +5,7 @@
 
 use super::attributes::owner_notices::OwnerNotices;
 use super::data::direct_writes::Purger;
+use super::data::file_ends::FileEnds;
 use super::locks::limit::LockLimit;
 use super::names::moved_directories::Displaced;
 use super::names::rename_race::Renames;
@@ -81,6 +82,7 @@ pub(crate) struct Mount {
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
     pub(crate) purger: Purger,
+    pub(crate) file_ends: FileEnds,
     pub(crate) helper: Helper,
     pub(crate) background: Background,
     pub(crate) trials: Trials,

@@ -15,6 +15,7 @@ use crate::mappings::Mappings;
 use crate::requests::attributes::owner_notices::OwnerNotices;
 use crate::requests::context::{Context, Mount, OnLoss};
 use crate::requests::data::direct_writes::Purger;
+use crate::requests::data::file_ends::FileEnds;
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::locks::limit::LockLimit;
 use crate::requests::translate::Identity;
@@ -78,6 +79,11 @@ impl Mounts {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(&invalidator, quiescer.clone()),
             purger: Purger::new(&invalidator, quiescer.clone()),
+            file_ends: FileEnds::new(&invalidator, &quiescer),
+            helper: Helper::new(invalidator.device()),
+            shares_mappings: options.shares_mappings,
+            on_refused_open: options.on_refused_open,
+            without_writers: Default::default(),
             background: Default::default(),
             trials: Default::default(),
             event_counters: Arc::default(),

@@ -16,8 +16,9 @@
 //!   that their kinds do not match.
 //! - A read through the page cache uses a read-only descriptor, and is checked page by page. On
 //!   every file system, the kernel takes no lock against writers there. Each page must be as it was
-//!   at some moment of the read, with zeros beyond the end of the file. The length must match the
-//!   size of the file at some moment. All other reads are atomic.
+//!   at some moment of the read. If the file grows by a hole meanwhile, the zeros at the end of a
+//!   page can be younger than the rest. The length must match the size of the file at some moment.
+//!   All other reads are atomic.
 //! - Such a read can stop between two pages if the file was longer at one moment and shorter at
 //!   another. With FUSE it can stop anywhere between the two sizes if a write or `fallocate` runs
 //!   on the same node. The kernel then extends its file size to the end of that call. For an
@@ -888,8 +889,7 @@ enum What {
         slot: u8,
         len: u64,
     },
-    /// The bytes of one page, with zeros beyond the end of the file. In the ranges `zeros`, they
-    /// can also be zero.
+    /// Bytes of one page. In the ranges `zeros`, they can also be zero.
     Page {
         slot: u8,
         offset: u64,
@@ -1028,15 +1028,19 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
             let pages = bytes.chunks(PAGE).enumerate();
             let zeros = zeros_beside(r, records);
             let pages = pages.map(|(n, page)| {
-                let offset = (n * PAGE) as u64;
-                let bytes = page.to_vec();
-                let zeros = zeros.clone();
-                vec![way(vec![What::Page {
+                let part = |from: usize, to: usize| What::Page {
                     slot,
-                    offset,
-                    bytes,
-                    zeros,
-                }])]
+                    offset: (n * PAGE + from) as u64,
+                    bytes: page[from..to].to_vec(),
+                    zeros: zeros.clone(),
+                };
+                let mut ways = vec![way(vec![part(0, page.len())])];
+                if let Some(last) = page.iter().rposition(|byte| *byte != 0)
+                    && last + 1 < page.len()
+                {
+                    ways.push(way(vec![part(0, last + 1), part(last + 1, page.len())]));
+                }
+                ways
             });
 
             return std::iter::once(lengths)
@@ -1246,10 +1250,12 @@ impl Posix {
                     offset: *offset,
                     len: bytes.len() as u32,
                 };
-                let Ok(Reply::Bytes(mut right)) = state.oracle.run(act.client, &read) else {
+                let Ok(Reply::Bytes(right)) = state.oracle.run(act.client, &read) else {
                     return false;
                 };
-                right.resize(bytes.len(), 0);
+                if right.len() < bytes.len() {
+                    return false;
+                }
                 let may_be_zero = |at: u64| zeros.iter().any(|range| range.contains(&at));
                 let mut pairs = (*offset..).zip(right.iter().zip(bytes));
                 pairs.all(|(at, (right, got))| right == got || *got == 0 && may_be_zero(at))

@@ -55,6 +55,11 @@ impl Sizes {
         self.highest = self.highest.max(end);
     }
 
+    /// Whether a change with this end may raise the kernel's size.
+    pub(crate) fn may_rise_to(&self, end: u64) -> bool {
+        end > self.lowest
+    }
+
     pub(crate) fn check(&mut self, offset: u64) -> AppendCheck {
         if offset < self.lowest || offset > self.highest {
             return AppendCheck::Needless;

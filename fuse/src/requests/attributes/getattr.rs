@@ -144,6 +144,10 @@ impl Context {
             return Err(Errno::EIO);
         }
 
+        if !self.invalidator.is_guest(thread) {
+            self.purge_before_size(thread, &attributes).await;
+        }
+
         let is_ours = self.invalidator.recognise(thread);
         if is_ours {
             self.invalidator

@@ -217,7 +217,10 @@ impl Context {
         }
         match change.size {
             Some(size) => self.resized(node, size).await,
-            None => self.kept_data(thread.0, found),
+            None => {
+                self.kept_data(thread.0, found);
+                self.purge_before_size(thread.0, found).await;
+            }
         }
         if must_announce.into_inner() {
             self.announce(ino, Some(found)).await;

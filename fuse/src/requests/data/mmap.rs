@@ -4,7 +4,6 @@
 
 use crate::caller::Thread;
 use crate::handles;
-use crate::kernel::cached::Moment;
 use crate::mappings::{Began, Revocations};
 use crate::requests::context::{Context, STUCK_POLL_INTERVAL};
 use fs::ops::data::FileData;
@@ -14,12 +13,37 @@ use fuser::{FileHandle, INodeNo};
 /// A READ that fills the kernel's pages, from its arrival to its reply.
 pub(super) struct PageFill {
     node: u64,
-    thread: Thread,
     size: u32,
     began: Began,
 }
 
 impl Context {
+    /// Whether the kernel must not get these pages, because a store into them would find no space.
+    /// The program then gets `SIGBUS`, as on ext4. That begins when stores have overdrawn the file,
+    /// because a mere reader of holes needs no space.
+    pub(super) async fn refuses_fault(
+        &self,
+        ino: INodeNo,
+        handle: FileHandle,
+        thread: Thread,
+        offset: u64,
+        size: u32,
+    ) -> bool {
+        if !handles::reads_and_writes(handle) || !self.mappings.is_overdrawn(ino.0) {
+            return false;
+        }
+
+        // The box keeps the futures of all other reads small.
+        Box::pin(async {
+            let bytes = offset..offset.saturating_add(size.into());
+            // After a failed read-ahead, the kernel asks for the one page that its caller needs.
+            let is_read_ahead = u64::from(size) > linux::page_bytes();
+            self.fs.lacks_space_for(self.ino(ino), bytes).await == Ok(true)
+                && (is_read_ahead || thread.faults().await)
+        })
+        .await
+    }
+
     /// Call this before the file system reads `size` bytes for the kernel's pages.
     pub(super) async fn begin_page_fill(
         &self,
@@ -40,31 +64,13 @@ impl Context {
             let watching = Box::pin(self.watch_pages(ino));
             self.background.read(size, watching).await;
         }
-        PageFill {
-            node,
-            thread,
-            size,
-            began,
-        }
+        PageFill { node, size, began }
     }
 
-    /// Records the pages that the kernel is about to get, for a request that began at `start`.
-    pub(super) fn finish_page_fill(
-        &self,
-        fill: PageFill,
-        start: Moment,
-        offset: u64,
-        data: &FileData,
-    ) {
-        let PageFill {
-            node,
-            thread,
-            size,
-            began,
-        } = fill;
+    /// Records the pages that the kernel is about to get.
+    pub(super) fn finish_page_fill(&self, fill: PageFill, offset: u64, data: &FileData) {
+        let PageFill { node, size, began } = fill;
         let size = u64::from(size);
-        self.cache
-            .record_pages(start, node, thread.0, data.version());
         if data.len() < size {
             // The kernel takes a short read for the end of the file.
             let end = offset + data.len();

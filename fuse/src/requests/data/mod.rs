@@ -8,6 +8,7 @@ mod change;
 mod close;
 mod copy;
 pub(crate) mod direct_writes;
+pub(crate) mod file_ends;
 mod fallocate;
 mod fsync;
 mod lost_files;

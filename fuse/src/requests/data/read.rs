@@ -1,13 +1,17 @@
 //! Answers READ, and LSEEK for `SEEK_DATA` and `SEEK_HOLE`.
 
+use super::file_ends::ShortRead;
 use crate::caller::Thread;
 use crate::handles;
+use crate::kernel::cached::{Data, Moment};
 use crate::mount::TRANSFER_MAX;
+use crate::requests::context::Context;
 use crate::requests::counting::Effort;
 use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
-use fs::meters;
+use fs::ops::data::FileData;
+use fs::{FsError, meters};
 use fuser::{
     Errno, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyData, ReplyLseek, Request, Whence,
 };
@@ -33,26 +37,19 @@ impl Fuse {
             READ,
             OnKill::StopUnasked,
             |cx, start, thread| {
-                let node = cx.ino(ino);
                 let size = size.min(TRANSFER_MAX);
-                let mut fill = None;
-                if fills_pages {
-                    fill = Some(cx.begin_page_fill(ino, handle, Thread(thread), size).await);
-                }
-
-                let read = if handles::is_unnoticed(handle) {
-                    cx.fs.read_unnoticed(node, offset, size)
+                let read = if fills_pages {
+                    let reader = Thread(thread);
+                    cx.read_pages(start, reader, ino, handle, offset, size)
+                        .await
                 } else {
-                    cx.fs.read(node, offset, size)
+                    cx.read_data(ino, handle, offset, size, 0).await
                 };
-                let cached_bytes = if fills_pages { size } else { 0 };
-                match cx.background.read(cached_bytes, read).await {
+
+                match read {
                     // A loss can spoil the handle while the read waits, so this check comes last.
                     Ok(_) if cx.loss_guard.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
                     Ok(data) => {
-                        if let Some(fill) = fill {
-                            cx.finish_page_fill(fill, start, offset, &data);
-                        }
                         let data = data.contiguous();
                         meters::READ.moved(data.len());
                         cx.charge(thread, ino, Effort::Read(data.len() as u64));
@@ -90,5 +87,62 @@ impl Fuse {
                 Err(error) => reply.error(errno(&error)),
             }
         });
+    }
+}
+
+impl Context {
+    /// `cached_bytes`: how much of the kernel's cache waits for the result.
+    async fn read_data(
+        &self,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        cached_bytes: u32,
+    ) -> Result<FileData, FsError> {
+        let read = if handles::is_unnoticed(handle) {
+            self.fs.read_unnoticed(self.ino(ino), offset, size)
+        } else {
+            self.fs.read(self.ino(ino), offset, size)
+        };
+        self.background.read(cached_bytes, read).await
+    }
+
+    /// Reads data for the kernel's pages, for a request that began at `start`.
+    async fn read_pages(
+        &self,
+        start: Moment,
+        thread: Thread,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+    ) -> Result<FileData, FsError> {
+        if self.refuses_fault(ino, handle, thread, offset, size).await {
+            return Err(FsError::Refused);
+        }
+
+        let fill = self.begin_page_fill(ino, handle, thread, size).await;
+        let mut attempts = ShortRead::default();
+        loop {
+            let data = self.read_data(ino, handle, offset, size, size).await?;
+            if self.loss_guard.is_spoiled(ino.0, handle) {
+                return Err(FsError::Refused);
+            }
+
+            let version = data.version();
+            self.cache.record_pages(start, ino.0, thread.0, version);
+            let read = Data {
+                version,
+                size: offset + data.len(),
+            };
+            if data.len() == u64::from(size)
+                || self.cache.has_size_of(ino.0, read)
+                || Box::pin(self.may_end_short(ino.0, read, &mut attempts)).await?
+            {
+                self.finish_page_fill(fill, offset, &data);
+                return Ok(data);
+            }
+        }
     }
 }

@@ -323,6 +323,10 @@ impl Context {
             } else {
                 offset.saturating_add(written)
             };
+            if write.kind == WriteKind::Direct {
+                self.purge_before_write_ends(ino.0, end, position != offset)
+                    .await;
+            }
             Ok((written, Reach { end, zeros: false }))
         });
         result.await

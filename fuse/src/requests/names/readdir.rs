@@ -311,6 +311,7 @@ impl Context {
             }
             if let Some(attributes) = &entry.attributes {
                 self.make_way(attributes, directory, &entry.name).await;
+                self.purge_before_size(thread, attributes).await;
             }
         }
         retired

@@ -91,6 +91,7 @@ impl Context {
         let found = result?;
         self.retire_other(thread, found.ino, found.generation)
             .await?;
+        self.purge_before_size(thread, &found).await;
         Ok(found)
     }
 }

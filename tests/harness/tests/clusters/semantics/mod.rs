@@ -7,6 +7,7 @@ mod deep_queues;
 mod dirsync;
 mod echoes;
 mod feeds;
+mod file_ends;
 mod identity;
 pub(crate) mod kernels;
 mod mappings;
