@@ -104,6 +104,82 @@ def write_after_store():
     assert open(f"{far}/file", "rb").read(6) == b"stWRed"
 
 
+def submit_one(file, opcode, data, offset, flags=0):
+    """Makes one asynchronous call with a buffer. Returns its result."""
+    setup, submit, get_events = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}[os.uname().machine]
+    context = ctypes.c_ulong()
+    assert libc.syscall(setup, 1, ctypes.byref(context)) == 0
+    block = struct.pack("12xIHHIQQq16x", flags, opcode, 0, file, ctypes.addressof(data), len(data), offset)
+    event = (ctypes.c_int64 * 4)()
+    assert libc.syscall(submit, context, 1, (ctypes.c_char_p * 1)(block)) == 1
+    assert libc.syscall(get_events, context, 1, 1, event, None) == 1
+    return event[2]
+
+
+def asynchronous_ends():
+    """Asynchronous reads and appends find the end that another node has given the file."""
+    read, write = 0, 1
+    make("log", 0)
+    file = os.open("log", os.O_RDWR | os.O_DIRECT)
+    other = os.open(f"{far}/log", os.O_WRONLY | os.O_APPEND)
+    for turn in range(10):
+        os.write(other, b"far\n")
+        record = ctypes.create_string_buffer(4)
+        assert submit_one(file, read, record, 8 * turn) == 4 and record.raw == b"far\n"
+        assert submit_one(file, write, ctypes.create_string_buffer(b"own\n", 4), 0, os.RWF_APPEND) == 4
+    assert open(f"{far}/log", "rb").read() == b"far\nown\n" * 10
+
+    # An append that meets one of the other node fails, or finds its place.
+    os.ftruncate(file, 0)
+    counted = mmap.mmap(-1, 8)
+
+    def append():
+        os.write(other, b"far\n")
+        counted[:] = struct.pack("q", struct.unpack("q", counted)[0] + 1)
+        time.sleep(0.002)
+
+    with beside(append):
+        results = [submit_one(file, write, ctypes.create_string_buffer(b"own\n", 4), 0, os.RWF_APPEND) for _ in range(100)]
+    log = open(f"{far}/log", "rb").read()
+    assert log.count(b"own") == results.count(4) and log.count(b"far") >= struct.unpack("q", counted)[0]
+
+
+def read_beside(change, seconds):
+    """Two programs on each node read a log again and again. One of them keeps its descriptor."""
+    end = time.time() + seconds
+
+    def read(path, reopens):
+        log = os.open(path, os.O_RDONLY)
+        while time.time() < end:
+            if reopens:
+                os.close(log)
+                log = os.open(path, os.O_RDONLY)
+            assert 0 not in os.pread(log, 1 << 20, 0), f"{path} has shown zeros"
+            time.sleep(0.001)
+
+    with beside(change), ThreadPoolExecutor(4) as readers:
+        list(readers.map(read, ["log", f"{far}/log"] * 2, [False, False, True, True]))
+
+
+def growing_log():
+    """Readers get no zeros in place of the lines that are being appended."""
+    log = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    read_beside(lambda: (os.write(log, b"x" * 71 + b"\n"), time.sleep(0.002)), 6)
+
+
+def truncated_log():
+    """Readers get no zeros while the other node, or their own, empties a log."""
+    logs = [os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) for path in ["log", f"{far}/log"]]
+
+    def rotate():
+        for log in logs:
+            os.write(logs[0], b"x" * 20_000)
+            time.sleep(0.002)
+            os.ftruncate(log, 0)
+
+    read_beside(rotate, 6)
+
+
 def asynchronous_writes():
     """Asynchronous writes reach a busy mapping. They also end if they take all places for background requests."""
     setup, submit, get_events = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}[os.uname().machine]

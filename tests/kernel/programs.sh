@@ -48,7 +48,8 @@ push_and_repack() {
     git -C "${mounts[0]}/hub" fsck --strict --no-progress && [ "$(git -C "${mounts[0]}/hub" show main:file | wc -l)" = 2000 ]
 }
 
-for name in own_writes write_after_store asynchronous_writes lmdb moved_directories removed_files writers_beside_write_back; do
+for name in own_writes write_after_store asynchronous_writes asynchronous_ends lmdb moved_directories removed_files \
+    writers_beside_write_back growing_log truncated_log; do
     check $name calls.py "${mounts[@]}" $name
 done
 check fsx_alone fsx2 "${mounts[0]}" --ops 1000

@@ -358,6 +358,17 @@ impl Thread {
         Place::of(self.0, PERHAPS).await == Some(Place::Nowhere)
     }
 
+    /// Whether `/proc` shows the thread asleep in the kernel's code for FUSE.
+    pub(crate) async fn waits_for_mount(self) -> bool {
+        let is_in_fuse = |stack: Vec<u8>| procfs::words(&stack).any(|w| w.starts_with("fuse_"));
+        Place::of(self.0, PERHAPS)
+            .await
+            .is_some_and(|place| place != Place::Running)
+            && procfs::read(self.0, "stack")
+                .if_known()
+                .is_some_and(is_in_fuse)
+    }
+
     /// Whether `/proc` shows the thread in a write.
     pub(crate) async fn writes(self) -> bool {
         Place::of(self.0, PERHAPS).await.is_some_and(Place::writes)

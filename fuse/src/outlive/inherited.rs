@@ -256,6 +256,7 @@ impl Context {
             self.mappings.opened(node, handle);
             if handles::is_direct(handle) {
                 self.cache.add_writer(node, None);
+                self.followed.add(node);
             }
         }
         self.mappings.restore_watched(facts, &self.cache);

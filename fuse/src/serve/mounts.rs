@@ -84,6 +84,7 @@ impl Mounts {
             shares_mappings: options.shares_mappings,
             on_refused_open: options.on_refused_open,
             without_writers: Default::default(),
+            followed: Default::default(),
             background: Default::default(),
             trials: Default::default(),
             event_counters: Arc::default(),

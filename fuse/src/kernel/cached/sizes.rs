@@ -9,10 +9,17 @@
 
 use super::{Data, KernelCache};
 use fuser::FileHandle;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// After a write has missed the end of its file, so many further ones do not try it. A large write
 /// that misses can send its data twice.
 const ASKS_AFTER_MISS: u8 = 64;
+/// How long after a new size a write may arrive that has begun at the old one.
+const WRITE_ARRIVES: Duration = Duration::from_secs(1);
+/// The record keeps this many old sizes.
+const REPLACED_MAX: usize = 64;
 
 /// The check that the daemon makes for a write that may carry `RWF_APPEND`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +36,10 @@ pub(crate) enum AppendCheck {
 pub(crate) struct Sizes {
     lowest: u64,
     highest: u64,
+    /// The size that the kernel has got last.
+    latest: u64,
+    /// The sizes before it since the last change through this kernel, each with its end.
+    replaced: VecDeque<(u64, Instant)>,
     /// The number of handles that can write.
     writers: u32,
     asks_left: u8,
@@ -41,18 +52,39 @@ impl Sizes {
     pub(crate) fn set(&mut self, size: u64) {
         self.lowest = size;
         self.highest = size;
+        self.latest = size;
+        self.replaced.clear();
     }
 
     /// The kernel may take this size, or keep its own.
     pub(crate) fn offer(&mut self, size: u64) {
         self.lowest = self.lowest.min(size);
         self.highest = self.highest.max(size);
+        if size != self.latest {
+            if self.replaced.len() == REPLACED_MAX {
+                self.replaced.pop_front();
+            }
+            self.replaced.push_back((self.latest, Instant::now()));
+            self.latest = size;
+        }
     }
 
-    /// The kernel raises its size to the end of a change.
-    pub(crate) fn raise(&mut self, end: u64) {
+    /// The kernel raises its size to the end of a change. Returns whether that may be a new one.
+    pub(crate) fn raise(&mut self, end: u64) -> bool {
+        let may_rise = self.may_rise_to(end);
         self.lowest = self.lowest.max(end);
         self.highest = self.highest.max(end);
+        self.latest = self.latest.max(end);
+        self.replaced.retain(|(size, _)| *size >= end);
+        may_rise
+    }
+
+    /// Whether a write that arrives now may have found the kernel with exactly this size.
+    pub(crate) fn was_recent_end(&self, offset: u64) -> bool {
+        let is_it = |(size, until): &(u64, Instant)| {
+            *size == offset && until.elapsed() < WRITE_ARRIVES
+        };
+        offset == self.latest || self.replaced.iter().any(is_it)
     }
 
     /// Whether a change with this end may raise the kernel's size.
@@ -102,6 +134,7 @@ impl KernelCache {
         let sizes = inode.rest().sizes.get_or_insert_with(|| Sizes {
             lowest: cached.map_or(0, |data| data.size),
             highest: cached.map_or(u64::MAX, |data| data.size),
+            latest: found.map_or(u64::MAX, |data| data.size),
             ..Sizes::default()
         });
         sizes.writers += 1;

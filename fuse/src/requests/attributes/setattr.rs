@@ -235,6 +235,7 @@ impl Context {
         if size == 0 {
             self.note_emptied(file).await;
         }
+        self.push_size(file).await;
     }
 
     /// Checks a change against the attributes that the inode has now. The kernel has checked it

@@ -135,7 +135,9 @@ impl Context {
                 let data_only = durability == Durability::Data;
                 self.sync(self.ino(ino), Some(handle), data_only).await?;
             }
-            self.cache.sizes(ino.0, |sizes| sizes.raise(reach.end));
+            if self.cache.sizes(ino.0, |sizes| sizes.raise(reach.end)) == Some(true) {
+                self.push_size(self.ino(ino)).await;
+            }
             Ok(value)
         };
 

@@ -57,6 +57,7 @@ impl Fuse {
                 cx.loss_guard.released(ino.0, handle);
                 if handles::is_direct(handle) {
                     cx.cache.remove_writer(ino.0, handle);
+                    cx.unfollow_if_unwritten(ino.0);
                 }
                 let closing = cx.clone();
                 let closed = cx.close_with(async move {
@@ -123,6 +124,7 @@ impl Context {
     pub(crate) fn close_unasked(&self, node: u64, handle: FileHandle) {
         if handles::is_direct(handle) {
             self.cache.remove_writer(node, handle);
+            self.unfollow_if_unwritten(node);
         }
         self.mappings.released(node, handle);
         let unlocked = self.close_locks(INodeNo(node), self.handles.released(handle));

@@ -251,7 +251,15 @@ impl Context {
             .sizes(ino.0, |sizes| sizes.set_asynchronous(handle, is_hidden));
         match call {
             WriteCall::Appending => Ok(At::End),
-            WriteCall::Positioned | WriteCall::Hidden => Ok(At::Offset(write.offset)),
+            WriteCall::Positioned => Ok(At::Offset(write.offset)),
+            WriteCall::Hidden => {
+                let bytes = write.offset..write.offset.saturating_add(write.length);
+                let file = self.ino(ino);
+                if self.may_be_late_append(caller.thread, file, bytes).await? {
+                    return Err(FsError::Conflict);
+                }
+                Ok(At::Offset(write.offset))
+            }
         }
     }
 

@@ -21,13 +21,15 @@ impl Context {
         let node = ino.0;
         let users = &self.handles.users;
         let opens_to_store = users.is_opening(node, Access::ReadsAndWrites);
-        let opens_to_write = opens_to_store || users.is_opening(node, Access::Writes);
         let mut found = FileUse {
             runs: users.is_opening(node, Access::Runs) || users.is_running(node),
-            writes: opens_to_write || self.has_writer(node),
+            writes: self.is_written(node),
             can_store: opens_to_store || self.mappings.may_be_mapped(node),
             storer: None,
         };
+        if found.writes && question == Question::Use {
+            self.followed.add(node);
+        }
         if !found.can_store || self.takes_turns_at(ino).await {
             found.can_store = false;
             return found;
@@ -35,6 +37,7 @@ impl Context {
 
         match question {
             Question::Use => {}
+            Question::Size => self.adopt_size(ino).await,
             Question::Fetch => self.fetch_stores(node).await,
             Question::Stores if self.has_stores(node) => {}
             Question::Stores => {
@@ -44,6 +47,12 @@ impl Context {
         }
         found.storer = self.has_stores(node).then(|| self.storer(ino));
         found
+    }
+
+    /// Like `has_writer`, but also counts the opens that are under way.
+    pub(super) fn is_written(&self, node: u64) -> bool {
+        let is_opening = |access| self.handles.users.is_opening(node, access);
+        is_opening(Access::ReadsAndWrites) || is_opening(Access::Writes) || self.has_writer(node)
     }
 
     pub(super) fn has_writer(&self, node: u64) -> bool {

@@ -13,8 +13,10 @@
 
 mod answers;
 mod opens;
+mod sizes;
 
 pub(crate) use opens::{Opener, WithoutWriters};
+pub(crate) use sizes::Followed;
 
 use super::context::Context;
 use cluster::config::Level;

@@ -152,6 +152,7 @@ impl Context {
 
             // A restart may take over the request while it waits, so it must hold nothing.
             drop(_opening);
+            self.unfollow_if_unwritten(file.0);
             unclaimed.claim();
             self.fs.close(file).await?;
             let waited = first_refusal.get_or_insert_with(Instant::now).elapsed();
@@ -178,7 +179,11 @@ impl Context {
                 .await?;
             let is_shared = self.fs.disk().open_elsewhere(file.object()) != Some(false);
             drop(tokens);
-            if !self.ask(file, Question::Use, is_shared).await?.runs {
+            let others = self.ask(file, Question::Fetch, is_shared).await?;
+            if !others.runs {
+                if others.can_store {
+                    self.followed.add(file.0);
+                }
                 return Ok(opening);
             }
             drop(opening);
@@ -206,7 +211,7 @@ impl Context {
         // A mount that has stores itself would wait for a node that may wait for it.
         let may_wait =
             access == Access::ReadsAndWrites && self.guards_mappings() && !self.has_stores(file.0);
-        let first = if may_wait {
+        let first = if access == Access::ReadsAndWrites {
             Question::Use
         } else {
             Question::Fetch
@@ -225,8 +230,17 @@ impl Context {
         if is_text_busy {
             return Ok(Verdict::TextBusy);
         }
-        if !may_wait || !others.can_store {
-            return Ok(Verdict::free(others.can_store));
+        if !others.can_store {
+            return Ok(Verdict::free(false));
+        }
+        if matches!(access, Access::Writes | Access::ReadsAndWrites) {
+            self.followed.add(file.0);
+        }
+        if !may_wait {
+            if first != Question::Fetch {
+                self.ask(file, Question::Fetch, is_shared).await?;
+            }
+            return Ok(Verdict::free(true));
         }
         if let Some(storer) = others.storer {
             return Ok(Verdict::Mapped(storer));

@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 /// What a mount must do before it says how its programs use a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// Nothing.
+    /// It notes that the sender opens the file for reading and writing, and so needs `Size`.
     Use,
     /// It writes back what programs have stored into mappings.
     Fetch,
     /// Like `Fetch`, but it first gives the newest openers the time for their first store. It
     /// skips both if it knows of a store already.
     Stores,
+    /// It gives its kernel the new size, if a program has the file open for reading and writing.
+    Size,
 }
 
 /// How the programs of a node use a file.

@@ -50,3 +50,14 @@ fn flagged_appends_overwrite_nothing() {
         assert_eq!(log.lines().filter(|line| *line == record).count(), RECORDS);
     }
 }
+
+/// semantics.md: "Asynchronous calls find the end that other nodes have given the file."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn asynchronous_calls_find_the_true_end() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
+    super::kernels::calls(&cluster, &["asynchronous_ends"]);
+}
