@@ -314,7 +314,7 @@ pub enum FlushTarget {
     Object(ObjectId),
     /// The same, without the expendable ones.
     Essentials(ObjectId),
-    /// The newest version of one block.
+    /// The newest version of one block. A block of a directory takes that directory's inode along.
     Block(BlockNo),
     /// Everything on this node that is not durable yet.
     All,

@@ -24,8 +24,9 @@
 //! 10. The write that removes an entry goes after the entry's inode.
 //! 11. The commit of a rename goes after the displaced inode.
 //! 12. A freed block is reused only when the free is durable (the disk ensures this).
-//! 13. fsync of a file flushes its inode and the entry blocks of its names. fsync of a directory
-//!     flushes the program's earlier renames and links, and then its own blocks.
+//! 13. fsync of a file flushes its inode and the entry blocks of its names, which the disk writes
+//!     with their directories' inodes. fsync of a directory flushes the program's earlier renames
+//!     and links, and then its own blocks.
 //! 14. Before a token goes to another node, the closure of what it protects is flushed (the disk
 //!     ensures this).
 //! 15. Versions of a block are coalesced only where the order allows it (the disk ensures this).

@@ -1262,6 +1262,8 @@ impl WriteBack {
             }
         }
 
+        let times = Vec::from_iter(ids.iter().flat_map(|id| self.inode_of_entries(*id)));
+        ids.extend(times);
         if ids.is_empty() {
             return None;
         }
@@ -1274,26 +1276,19 @@ impl WriteBack {
             }
         }
 
-        let companions: Vec<VersionId> = ids.iter().filter_map(|id| self.companion(*id)).collect();
-        self.want(ids.into_iter().chain(companions));
+        self.want(ids);
         Some(flush)
     }
 
-    /// For a block of a directory, the directory's inode if that fits into the same group. A
-    /// program that has synced a new file syncs the directory next.
-    fn companion(&self, id: VersionId) -> Option<VersionId> {
-        let v = self
-            .versions
-            .get(&id)
-            .filter(|v| v.tag.kind == Kind::Directory && v.ticket.is_none())?;
-        let ObjectId::Inode(own) = v.object else {
-            return None;
+    /// For a block of a directory, the versions of the directory's inode. A name that survived a
+    /// crash without those times would stay hidden from each scanner that trusts them.
+    fn inode_of_entries(&self, id: VersionId) -> impl Iterator<Item = VersionId> {
+        let entries = self.versions.get(&id);
+        let inode = match entries.map(|v| (v.tag.kind, v.object)) {
+            Some((Kind::Directory, ObjectId::Inode(own))) => self.chains.get(&BlockNo::unpack(own)),
+            _ => None,
         };
-        let first = *self.chains.get(&BlockNo::unpack(own))?.front()?;
-        self.versions
-            .get(&first)
-            .filter(|w| w.key() == v.key() && w.deps.is_empty() && w.data_of.is_empty())
-            .map(|_| first)
+        inode.into_iter().flatten().copied()
     }
 
     /// Asks for the versions of an object to be written.

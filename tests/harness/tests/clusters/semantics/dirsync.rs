@@ -156,3 +156,30 @@ fn a_lost_dirsync_change_returns_an_error() {
         assert_eq!(sh(&cluster.mount(node), "ls dir"), "later\nother\n");
     }
 }
+
+/// A scanner skips a directory whose times it knows. Here its entries lie on several mirrors.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn synced_names_keep_their_directorys_times() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(&cluster.mount(1), "mkdir notes");
+    for node in 1..=3 {
+        let fill = format!("seq -f notes/old-note-{node}-%g.txt 200 | xargs touch; sync notes");
+        sh(&cluster.mount(node), &fill);
+    }
+
+    let notes = cluster.mount(3).join("notes");
+    let modified = || fs::metadata(&notes).and_then(|found| found.modified());
+    for node in [2, 1] {
+        let before = modified().expect("a time");
+        let hold = cluster.hold_write_behind(node);
+        let new = cluster.mount(node).join(format!("notes/new-{node}"));
+        crate::common::write_synced(&new, b"new");
+        cluster.kill(&[node]);
+        drop(hold);
+
+        assert!(modified().expect("a time") > before, "node {node}");
+        cluster.start(&[node]);
+        cluster.wait_healthy();
+    }
+}
