@@ -51,7 +51,7 @@ pub use mount_state::{MountState, WritebackFailure};
 pub use outlive::decoders;
 pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{EndedMount, HeldRequests, InheritedMount, OldTables};
-pub use requests::context::{EnableFlags, OnLoss};
+pub use requests::context::{EnableFlags, OnLoss, StopDelegations};
 pub use requests::hidden_root::HiddenRoot;
 pub use requests::sharing::{OnRefusedOpen, RefusedOpen, SharesMappings};
 pub use serve::{Delay, MountHandle, ServeOptions, Server, serve};

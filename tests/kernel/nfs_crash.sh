@@ -6,13 +6,12 @@ pulsar=$1 dir=$PWD/cluster
 node=$dir/state/n1 share=$dir/n1/share
 trap 'echo "line $LINENO failed: $BASH_COMMAND"; tail -n 15 "$node/data/pulsard.log"' ERR
 on_node() { "$pulsar" --config "$node/pulsar.toml" "$@"; }
-notes_delegations() { on_node status --json | grep -c '"nfs_delegations"' || true; }
 
 # An emulated processor can stand still for longer than the usual lease.
 "$pulsar" dev up --dir "$dir" --nodes 1 --disk-size 256M --cache-mib 64 --timings patient >/dev/null
 changes.py prepare "$share/by-nfs" --nfs
 changes.py prepare "$share/by-program" --nfs
-test "$(notes_delegations)" = 0
+test "$(cat /proc/sys/fs/leases-enable)" = 1
 
 mkdir -p client /var/lib/nfs/v4recovery
 touch /var/lib/nfs/{etab,rmtab}
@@ -22,9 +21,11 @@ rpc.mountd --no-nfs-version 3
 rpc.nfsd --no-nfs-version 3 --grace-time 10 --lease-time 10 2
 mount -t nfs -o vers=4.2 127.0.0.1:/ client
 
-test "$(notes_delegations)" = 1
-echo 0 >/proc/sys/fs/leases-enable
-test "$(notes_delegations)" = 0
+# A client with a delegation would miss the changes of other nodes.
+echo text >"$share/page"
+cat client/page
+test "$(cat /proc/sys/fs/leases-enable)" = 0
+on_node events | grep leases-enable
 
 # From now on, only a flush takes a change to the disk. The loss of the program's changes blocks its session.
 touch "$node/control.hold"

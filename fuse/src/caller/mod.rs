@@ -16,6 +16,7 @@ mod syscall;
 mod users;
 mod watches;
 
+pub(super) use nfs_server::NfsServer;
 pub(super) use occupied::Occupied;
 pub(super) use process::{Fate, SessionId, Ticks};
 pub(super) use programs::{

@@ -8,7 +8,7 @@
 //!
 //! Invariant: a thread that [`Actors`] has seen recently costs one system call.
 
-use super::{SessionId, Thread, Ticks};
+use super::{NfsServer, SessionId, Thread, Ticks};
 use foldhash::HashMap;
 use linux::look::{IfKnown, Look};
 use linux::procfs::{self, Stat, Status};
@@ -108,6 +108,7 @@ pub(crate) struct Actor {
     pub(crate) is_of_service: bool,
     /// See [`DRIVER_NAME`].
     pub(crate) is_driver: bool,
+    pub(crate) nfs_server: NfsServer,
     pub(crate) recognition: Recognition,
 }
 
@@ -178,7 +179,11 @@ impl Actors {
             ..Actor::default()
         };
         let Some(session) = session else {
-            return self.remember(thread, stranger());
+            let actor = Actor {
+                nfs_server: NfsServer::of_kernel_thread(thread),
+                ..stranger()
+            };
+            return self.remember(thread, actor);
         };
 
         let look = || inspect(thread, session, &self.is_service);
@@ -225,10 +230,8 @@ async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> 
         .program_group()?
         .as_deref()
         .and_then(Program::of_group);
-    if program.is_none()
-        && process == session.0
-        && procfs::name(process)? == procfs::name(parent.0)?
-    {
+    let name = procfs::name(process)?;
+    if program.is_none() && process == session.0 && name == procfs::name(parent.0)? {
         let stat = tokio::task::spawn_blocking(move || Stat::of(process));
         let is_fork = match tokio::time::timeout(PROC_WAIT_MAX, stat).await {
             Ok(Ok(stat)) => stat?.is_some_and(|stat| stat.has_only_forked),
@@ -250,6 +253,7 @@ async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> 
         control_group: thread.reported_group()?,
         is_of_service,
         is_driver,
+        nfs_server: NfsServer::of_process(name.as_deref()),
         recognition: Recognition::Known,
     })
 }

@@ -60,6 +60,9 @@ pub type OnLoss = dyn Fn(Lost) + Send + Sync;
 /// Makes sure that all nodes enforce the flags of `chattr`. Returns false if one of them cannot.
 pub type EnableFlags = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
+/// Makes sure that the kernel's NFS server grants no delegations. Returns whether that has worked.
+pub type StopDelegations = Arc<dyn Fn() -> bool + Send + Sync>;
+
 /// A mount as one request sees it, or as its upkeep does.
 pub(crate) struct Context {
     /// It carries the request's [`fs::Call`].
@@ -129,6 +132,7 @@ pub(crate) struct Mount {
     pub(crate) mappings: Mappings,
     pub(crate) shares_mappings: SharesMappings,
     pub(crate) on_refused_open: OnRefusedOpen,
+    pub(crate) stop_delegations: StopDelegations,
     pub(crate) without_writers: WithoutWriters,
     pub(crate) followed: Followed,
     /// The kernel allows shared mappings of files that bypass its page cache

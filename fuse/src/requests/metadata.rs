@@ -3,8 +3,8 @@
 //!
 //! NFS has no call that syncs a directory, so each reply of a server means "durable". The kernel's
 //! server asks its file system for that (`commit_metadata` in fs/nfsd/vfs.c), but FUSE does not
-//! pass the question on. So the daemon recognises that server's threads. The mount option `dirsync`
-//! gives all callers the same treatment.
+//! pass the question on. So the daemon recognises that server's threads, and those of Ganesha. The
+//! mount option `dirsync` gives all callers the same treatment.
 //!
 //! So does a caller that the daemon fails to identify. The order of names holds within a program,
 //! and this caller's program is unknown. So its change comes after all earlier ones, and before all
@@ -20,7 +20,7 @@
 
 use super::context::Context;
 use super::upcalls::MountUpcalls;
-use crate::caller::{Recognition, Thread};
+use crate::caller::{NfsServer, Recognition, Thread};
 use crate::loss_guard::Source;
 use cluster::Epoch;
 use fs::{FsError, Ino};
@@ -67,8 +67,13 @@ impl Drop for Unconfirmed<'_> {
 
 impl Context {
     /// Whether a thread's changes of names and attributes must be durable before the reply.
-    pub(crate) fn syncs_metadata_of(&self, thread: Thread) -> bool {
-        self.is_dirsync.load(Ordering::Relaxed) || thread.is_nfs_server()
+    /// A doubt costs a flush, and the opposite mistake could cost a change that a client relies on.
+    pub(crate) async fn syncs_metadata_of(&self, thread: Thread) -> bool {
+        if self.is_dirsync.load(Ordering::Relaxed) {
+            return true;
+        }
+        let actor = self.loss_guard.actor(thread).await;
+        actor.nfs_server.for_call(thread) != NfsServer::None
     }
 
     fn losses_before(&self) -> LossesBefore {
@@ -89,8 +94,8 @@ impl Context {
     }
 
     /// Begins a change of an inode's attributes, or of the names in a directory.
-    pub(crate) fn change_metadata(&self, thread: Thread, ino: Ino) -> MetadataChange<'_> {
-        let before = if self.syncs_metadata_of(thread) {
+    pub(crate) async fn change_metadata(&self, thread: Thread, ino: Ino) -> MetadataChange<'_> {
+        let before = if self.syncs_metadata_of(thread).await {
             OnceLock::from(self.losses_before())
         } else {
             OnceLock::new()

@@ -83,6 +83,7 @@ impl Mounts {
             helper: Helper::new(invalidator.device()),
             shares_mappings: options.shares_mappings,
             on_refused_open: options.on_refused_open,
+            stop_delegations: options.stop_delegations,
             without_writers: Default::default(),
             followed: Default::default(),
             background: Default::default(),

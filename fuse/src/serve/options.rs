@@ -4,7 +4,7 @@ use crate::caller::IsService;
 use crate::kernel::Lifetime;
 use crate::mount_state::MountState;
 use crate::outlive::EndedMount;
-use crate::requests::context::EnableFlags;
+use crate::requests::context::{EnableFlags, StopDelegations};
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::sharing::{OnRefusedOpen, SharesMappings};
 use cluster::config::SnapshotPoint;
@@ -65,6 +65,8 @@ pub struct ServeOptions {
     pub shares_mappings: SharesMappings,
     /// The mount calls this if an open has failed because they may not.
     pub on_refused_open: OnRefusedOpen,
+    /// The mount calls this before the kernel's NFS server gets a file.
+    pub stop_delegations: StopDelegations,
 }
 
 impl Default for ServeOptions {
@@ -89,6 +91,7 @@ impl Default for ServeOptions {
             is_service: Arc::new(|_| false),
             shares_mappings: Arc::new(|| false),
             on_refused_open: Arc::new(drop),
+            stop_delegations: Arc::new(|| true),
         }
     }
 }

@@ -6,7 +6,7 @@ mod users;
 
 use super::keep::fd_keeper::FdKeeper;
 use super::keep::{crash, stop};
-use super::report::refused_opens;
+use super::report::{delegations, refused_opens};
 use super::restore::uncovered::Unmounted;
 use super::{Mounts, Remembered, Source, table};
 use cluster::config::{Level, SnapshotPoint, Work};
@@ -275,6 +275,7 @@ impl Mounts {
             is_service: Arc::new(move |group| supervisors.fence(group)),
             shares_mappings: Arc::new(move || view.borrow().config.shared_mappings.contains(&fs)),
             on_refused_open: refused_opens::reporter(&self.node, fs),
+            stop_delegations: delegations::stopper(&self.node),
             ..ServeOptions::default()
         })
     }

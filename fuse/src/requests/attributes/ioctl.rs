@@ -190,7 +190,7 @@ impl Context {
             self.announce(node, None).await;
         }
 
-        let change = self.change_metadata(caller.thread, ino);
+        let change = self.change_metadata(caller.thread, ino).await;
         change.admit().await?;
         self.fs.set_flags(ino, flags).await?;
         MountUpcalls::changed(self, ino.0);

@@ -112,7 +112,7 @@ impl Fuse {
                 exact_times,
                 checked,
             };
-            let metadata = cx.change_metadata(Thread(thread), cx.ino(ino));
+            let metadata = cx.change_metadata(Thread(thread), cx.ino(ino)).await;
             let Some(mut result) = cx.set_attributes(asked).await else {
                 return reply.error(Errno::EIO);
             };

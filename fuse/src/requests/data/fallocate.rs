@@ -32,7 +32,7 @@ impl Fuse {
 
             let mut change = Change::of(&caller, (ino, handle), None);
             // NFS counts a reservation and a punched hole among the changes of attributes.
-            if cx.syncs_metadata_of(caller.thread) {
+            if cx.syncs_metadata_of(caller.thread).await {
                 change.durability = Durability::All;
             }
             let result = cx.modify(change, async |terms| {

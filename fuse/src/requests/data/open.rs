@@ -4,7 +4,7 @@
 //! Invariant: a request that fails or is killed in these steps closes the file. No RELEASE would
 //! come, and a removed file would keep its space until the daemon ends.
 
-use crate::caller::{Actor, Thread};
+use crate::caller::{Actor, NfsServer, Thread};
 use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
@@ -79,6 +79,10 @@ impl Fuse {
             }
 
             let actor = cx.loss_guard.actor(Thread(thread)).await;
+            if let Err(error) = cx.refuse_delegations(thread, &actor) {
+                return reply.error(errno(&error));
+            }
+
             let opener = Opener {
                 thread,
                 actor: &actor,
@@ -106,6 +110,18 @@ impl Context {
             context: self,
             ino: Some(ino),
         }
+    }
+
+    /// Keeps the kernel's NFS server from delegating the file that it opens. It checks the setting
+    /// only after its open (fs/locks.c, `generic_add_lease`).
+    pub(crate) fn refuse_delegations(&self, thread: u32, actor: &Actor) -> Result<(), FsError> {
+        match actor.nfs_server.for_call(Thread(thread)) {
+            NfsServer::Kernel if !(self.stop_delegations)() => return Err(FsError::NotPermitted),
+            // Any program that the daemon cannot see looks like this, so it must not fail.
+            NfsServer::Perhaps if thread == 0 => _ = (self.stop_delegations)(),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Asks the loss guard whether an actor may have a handle of a file.

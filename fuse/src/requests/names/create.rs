@@ -45,6 +45,7 @@ impl Fuse {
                 let _changing = cx.change_name(parent, &name);
                 let actor = cx.loss_guard.actor(Thread(thread)).await;
                 let result = async {
+                    cx.refuse_delegations(thread, &actor)?;
                     let maker = maker(owner, thread, umask);
                     let mode = translate::permissions(mode);
                     let dir = cx.ino(parent);
@@ -235,7 +236,7 @@ impl Context {
         let (parent, name) = place;
         let thread = caller.pid;
         let dir = self.ino(parent);
-        let change = self.change_metadata(Thread(thread), dir);
+        let change = self.change_metadata(Thread(thread), dir).await;
         if let Err(error) = change.admit().await {
             return reply.error(errno(&error));
         }

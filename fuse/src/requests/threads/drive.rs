@@ -149,7 +149,7 @@ macro_rules! operation {
         |$cx:ident, $start:ident, $thread:ident, $change:ident| $body:block
     ) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
-            let $change = $cx.change_metadata(Thread($thread), $cx.ino($ino));
+            let $change = $cx.change_metadata(Thread($thread), $cx.ino($ino)).await;
             if let Err(error) = $change.admit().await {
                 return $reply.error(errno(&error));
             }

@@ -836,10 +836,11 @@ problem_codes! {
         topic: ProblemTopic::Mounts,
         severity: Severity::Ok,
         meaning: "A note: the kernel's NFS server on this node exports a Pulsar mount while file \
-            leases are enabled. Its NFS 4 clients get delegations, so they can read old data \
-            indefinitely, and hold a lock at the same time as another node.",
-        remedy: "Set `fs.leases-enable = 0` on each node that can be the gateway, as [the \
-            recipe](../operate/file-server.md#nfs) does. Then restart the NFS server.",
+            leases are enabled, and the daemon may not change that setting. It refuses the \
+            server's opens, because clients with delegations would miss the changes and the locks \
+            of other nodes. A daemon in a container cannot even do that.",
+        remedy: "Set `fs.leases-enable = 0` on each node that can be [the \
+            gateway](../operate/file-server.md#nfs). Then restart the NFS server.",
     }
     RequestTimeout = "request_timeout" {
         topic: ProblemTopic::Mounts,

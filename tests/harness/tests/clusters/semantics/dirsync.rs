@@ -67,6 +67,19 @@ fn dirsync_makes_each_change_durable() {
     assert!(!reports_a_loss(&cluster));
 }
 
+/// The daemon knows that server by the name of its process.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn ganesha_needs_no_dirsync() {
+    let cluster = one_node();
+    sh(cluster.dir(), "cp /bin/mkdir ganesha.nfsd");
+
+    let make = "setsid -w ./ganesha.nfsd n1/confirmed";
+    crash_after(&cluster, || drop(sh(cluster.dir(), make)));
+    assert!(sh(&cluster.mount(1), "ls").contains("confirmed"));
+    assert!(!reports_a_loss(&cluster));
+}
+
 /// The option outlives the mount that has brought it, a remount without it, and each way in which a
 /// daemon can end.
 #[test]
