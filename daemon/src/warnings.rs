@@ -54,8 +54,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
     found.extend(unsafe_permissions(config, settings));
 
     if !settings.allow.is_empty() && crate::volumes::Driver::of(settings).owns_machine {
-        let fstab = std::fs::read("/etc/fstab").unwrap_or_default();
-        found.extend(automounts(&String::from_utf8_lossy(&fstab)));
+        found.extend(automounts(linux::fstab::read().unwrap_or_default()));
     }
 
     found.extend(hooks::programs(&hooks::directory(config)).refusals);
@@ -98,20 +97,17 @@ fn unsafe_permissions(config: &Path, settings: &Settings) -> Vec<String> {
 }
 
 /// A service runs only where its file system is mounted already, so it never triggers an automount.
-fn automounts(fstab: &str) -> impl Iterator<Item = String> {
-    fstab.lines().filter_map(|line| {
-        let [source, dir, kind, options] =
-            *Vec::from_iter(line.split_whitespace()).first_chunk::<4>()?;
-        let waits = options
-            .split(',')
-            .any(|option| option == "x-systemd.automount");
-        (waits && kind.ends_with("pulsarfs") && !source.starts_with('#')).then(|| {
+fn automounts(fstab: Vec<linux::fstab::Line>) -> impl Iterator<Item = String> {
+    let lines = fstab.into_iter();
+    lines
+        .filter(|line| line.has("x-systemd.automount"))
+        .map(|line| {
             format!(
-                "after a boot, no service can use {dir:?} until another program does; remove \
-                 x-systemd.automount from /etc/fstab"
+                "after a boot, no service can use {:?} until another program does; remove \
+             x-systemd.automount from /etc/fstab",
+                line.dir
             )
         })
-    })
 }
 
 #[cfg(test)]
@@ -121,8 +117,7 @@ mod tests {
         let fstab = "data /a pulsarfs _netdev,x-systemd.automount 0 0\n\
                      #data /b pulsarfs x-systemd.automount\n\n\
                      data /c pulsarfs _netdev\nhost:/ /d nfs x-systemd.automount";
-        assert!(
-            matches!(&Vec::from_iter(super::automounts(fstab))[..], [one] if one.contains("/a"))
-        );
+        let warnings = Vec::from_iter(super::automounts(linux::fstab::parse(fstab.as_bytes())));
+        assert!(matches!(&warnings[..], [one] if one.contains("/a")));
     }
 }

@@ -7,6 +7,7 @@ pub mod arguments;
 pub mod bind_flags;
 pub mod dead_mount;
 pub mod files;
+pub mod fstab;
 pub mod look;
 pub mod mounts;
 pub mod names;

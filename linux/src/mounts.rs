@@ -185,6 +185,25 @@ pub fn visible(mut mounts: Vec<Mounted>, dir: &Path) -> Option<Mounted> {
         .cloned()
 }
 
+/// The mount that has the parent of a directory, if all mounts on the way there are local.
+pub fn local_parent<'a>(table: &'a [Mounted], dir: &Path) -> Option<&'a Mounted> {
+    const LOCAL_TYPES: [&str; 11] = [
+        "bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "rootfs", "tmpfs", "xfs",
+        "zfs",
+    ];
+    let is_above = |mount: &&Mounted| mount.dir != dir && dir.starts_with(&mount.dir);
+    let above = Vec::from_iter(table.iter().filter(is_above));
+    if above
+        .iter()
+        .any(|mount| !LOCAL_TYPES.contains(&&*mount.fs_type))
+    {
+        return None;
+    }
+    above
+        .into_iter()
+        .max_by_key(|mount| mount.dir.as_os_str().len())
+}
+
 /// The path by which the table knows a mount point.
 pub fn mount_point(dir: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(dir)?;

@@ -402,6 +402,8 @@ fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running, ssds: Arc<S
         Arc::downgrade(node),
         settings.state_dir.clone(),
     ));
+    let mount_points = crate::mounts::mount_points::MountPoints::of(&settings.state_dir);
+    node.spawn(mount_points.follow_fstab(Arc::downgrade(node)));
     if settings.cache_mib.is_none() {
         node.spawn(crate::memory::follow(Arc::downgrade(node)));
     }

@@ -18,6 +18,7 @@
 //! `report` describes them.
 
 pub mod keep;
+pub mod mount_points;
 mod record;
 pub(crate) mod report;
 pub mod restore;

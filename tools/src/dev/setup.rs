@@ -419,6 +419,9 @@ impl Dev {
     /// repeated.
     fn remove_files(&self) -> Outcome<()> {
         for settings in self.all().filter_map(|node| self.settings(node).ok()) {
+            daemon::mounts::mount_points::MountPoints::of(&settings.state_dir)
+                .release_except(&[])
+                .context(|| "cannot make a mount point removable".into())?;
             for guard in services::shell::guards(Path::new("/"), Some(&settings.state_dir)) {
                 remove(guard, |path| services::shell::remove_guard(&path))?;
                 let _ = services::shell::systemctl(&["daemon-reload"]);

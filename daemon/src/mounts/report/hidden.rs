@@ -23,10 +23,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// The types of the file systems that the search enters.
-const LOCAL_TYPES: [&str; 11] = [
-    "bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "rootfs", "tmpfs", "xfs", "zfs",
-];
 /// How long the status waits for the search. Even a local disk can hang.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of directories that one mount names.
@@ -100,7 +96,7 @@ struct Search<'a> {
     copies: BTreeMap<u32, Option<OwnedFd>>,
 }
 
-impl<'a> Search<'a> {
+impl Search<'_> {
     /// The directories in which the mounts of a device hide files.
     fn hidden_by(&mut self, device: Device) -> Vec<String> {
         let table = self.table;
@@ -113,7 +109,7 @@ impl<'a> Search<'a> {
     }
 
     fn hides_files(&mut self, mount: &Mounted) -> bool {
-        let Some(parent) = self.local_parent(&mount.dir) else {
+        let Some(parent) = mounts::local_parent(self.table, &mount.dir) else {
             return false;
         };
         let Ok(path) = mount.dir.strip_prefix(&parent.dir) else {
@@ -127,21 +123,6 @@ impl<'a> Search<'a> {
             .or_insert_with(|| open_tree(CWD, &parent.dir, how).ok());
         copy.as_ref()
             .is_some_and(|copy| has_files(copy, path).unwrap_or(false))
-    }
-
-    /// The mount that has the parent of a directory, if all mounts on the way there are local.
-    fn local_parent(&self, dir: &Path) -> Option<&'a Mounted> {
-        let is_above = |mount: &&Mounted| mount.dir != dir && dir.starts_with(&mount.dir);
-        let above = Vec::from_iter(self.table.iter().filter(is_above));
-        if above
-            .iter()
-            .any(|mount| !LOCAL_TYPES.contains(&&*mount.fs_type))
-        {
-            return None;
-        }
-        above
-            .into_iter()
-            .max_by_key(|mount| mount.dir.as_os_str().len())
     }
 }
 

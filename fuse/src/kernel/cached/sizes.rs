@@ -81,9 +81,8 @@ impl Sizes {
 
     /// Whether a write that arrives now may have found the kernel with exactly this size.
     pub(crate) fn was_recent_end(&self, offset: u64) -> bool {
-        let is_it = |(size, until): &(u64, Instant)| {
-            *size == offset && until.elapsed() < WRITE_ARRIVES
-        };
+        let is_it =
+            |(size, until): &(u64, Instant)| *size == offset && until.elapsed() < WRITE_ARRIVES;
         offset == self.latest || self.replaced.iter().any(is_it)
     }
 

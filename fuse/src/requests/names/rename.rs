@@ -70,7 +70,8 @@ impl Context {
         let [(from, name), (to, new_name)] =
             places.map(|(directory, name)| (self.ino(directory), name));
         let change = self
-            .change_metadata(Thread(caller.pid), to).await
+            .change_metadata(Thread(caller.pid), to)
+            .await
             .moving_from(from);
         change.admit().await?;
         self.warn_at_rename(from, name).await?;

@@ -5,6 +5,7 @@ pub(super) mod updatedb;
 
 use crate::daemons;
 use clap::Args;
+use daemon::mounts::mount_points::MountPoints;
 use daemon::process;
 use daemon::settings::{CONFIG_FILE, Settings};
 use daemon::volumes::{self, Driver};
@@ -149,6 +150,11 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
 
     if args.is_live() && Path::new(CONFIG_FILE).exists() {
         stop_node(args)?;
+        let settings = Settings::load(Path::new(CONFIG_FILE));
+        let mount_points = settings.map(|settings| MountPoints::of(&settings.state_dir));
+        if let Ok(Err(error)) = mount_points.map(|all| all.release_except(&[])) {
+            tell!("a mount point stays immutable: {error}");
+        }
     }
     updatedb::set(&args.root, false, false);
     for path in guards(&args.root, None) {

@@ -9,6 +9,7 @@ use crate::unit;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
+use daemon::mounts::mount_points::{Awaited, MountPoints};
 use daemon::mounts::table::{
     MountOptions, check_directory, check_possible, in_namespace, mount_kernel, mounted_at,
     take_away,
@@ -337,11 +338,12 @@ fn share_or_mount(
     in_namespace(args.namespace.as_deref(), || check_directory(source, dir))?;
     args.trace(&format!("waiting for pulsard to serve {}", dir.display()));
 
+    let awaited = await_mount(place, args, dir);
     let _turn = further::take_turn(place, &args.name);
     if further::mount(client, args, source, dir, options)? {
         return Ok(());
     }
-    mount_and_wait(client, args, source, dir, options)?;
+    mount_and_wait(client, args, source, dir, options, awaited)?;
 
     if options.parsed.is_read_only()
         && let Err(e) = allow_events(client, args, dir)
@@ -349,6 +351,15 @@ fn share_or_mount(
         tell!("mount.pulsarfs: warning: this mount may get no events of other nodes: {e}");
     }
     Ok(())
+}
+
+/// Keeps programs from writing into the directory until the result is dropped.
+fn await_mount(place: &DaemonChoice, args: &MountArgs, dir: &Path) -> Option<Awaited> {
+    let settings = daemon::settings::Settings::load(&place.config_file()).ok()?;
+    if args.fake || args.namespace.is_some() {
+        return None;
+    }
+    MountPoints::of(&settings.state_dir).await_mount(dir)
 }
 
 /// The option `ro` also marks the superblock, and the kernel refuses each echo there. So with
@@ -394,6 +405,7 @@ fn mount_and_wait(
     source: &str,
     dir: &Path,
     options: &MountOptions,
+    awaited: Option<Awaited>,
 ) -> Outcome<()> {
     // The threads below inherit this mask, so only `give_up_at` gets these signals.
     let signals = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
@@ -414,7 +426,10 @@ fn mount_and_wait(
         dir: dir.into(),
         namespace: args.namespace.clone(),
         stage,
+        awaited: Mutex::new(awaited),
     });
+    // The thread for signals keeps the attempt until the end of the process.
+    let _release = EndsWait(&attempt);
 
     let started = attempt.clone().give_up_at(signals).and_then(|()| {
         let attaching = detached.map(|detached| attempt.clone().attach(detached));
@@ -511,6 +526,7 @@ fn mount_directory(place: &DaemonChoice, args: &MountArgs, options: &MountOption
     } else {
         dir
     };
+    let _awaited = await_mount(place, args, &dir);
     if !args.fake && !volume::open(place)?.mount_directory(&handle, &dir, options)? && !is_for_all()
     {
         bail!("{handle} is already mounted on {}", dir.display());
@@ -650,6 +666,20 @@ struct Attempt {
     dir: PathBuf,
     namespace: Option<PathBuf>,
     stage: Mutex<Stage>,
+    awaited: Mutex<Option<Awaited>>,
+}
+
+/// Its drop ends the protection of the directory.
+struct EndsWait<'a>(&'a Attempt);
+
+impl Drop for EndsWait<'_> {
+    fn drop(&mut self) {
+        *self
+            .0
+            .awaited
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = None;
+    }
 }
 
 impl Attempt {
@@ -721,6 +751,7 @@ impl Attempt {
         std::thread::Builder::new().spawn(move || {
             let Ok(signal) = signals.wait() else { return };
             self.give_up();
+            drop(EndsWait(&self));
             std::process::exit(128 + signal as i32);
         })?;
         Ok(())

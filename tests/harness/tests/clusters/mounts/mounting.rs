@@ -545,6 +545,32 @@ fn status_notes_a_second_mount() {
     soon("the end of the note", || !has_note());
 }
 
+/// install.md: "Pulsar makes an empty mount point immutable."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn nobody_writes_below_a_waiting_mount() {
+    let cluster = RealCluster::up(&Options::default());
+    let dir = cluster.dir().join("later");
+    let _tree = Tree(dir.clone());
+    sh(cluster.dir(), "mkdir later; umount n1");
+    cluster.stop(&[2, 3]);
+    pulsar(&cluster, 1, &["restart"]);
+
+    let mut mount = std::process::Command::new(cluster.program());
+    mount.arg("--config").arg(cluster.config(1));
+    let mut mount = mount.args(["mount", "dev"]).arg(&dir).spawn().unwrap();
+    let is_writable = || nix::unistd::access(&dir, nix::unistd::AccessFlags::W_OK).is_ok();
+    soon("the directory refuses writes", || !is_writable());
+    fs::write(dir.join("orders"), "").expect_err("the mount is still to come");
+
+    cluster.start(&[2, 3]);
+    assert!(mount.wait().unwrap().success());
+    sh(
+        cluster.dir(),
+        "touch later/orders; umount later; rmdir later",
+    );
+}
+
 /// Sharing would make a read-only bind writable.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
