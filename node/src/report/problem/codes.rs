@@ -826,9 +826,8 @@ problem_codes! {
         topic: ProblemTopic::Mounts,
         severity: Severity::Ok,
         meaning: "A note: this node has [separate mounts](../start/install.md#separate-mounts) of \
-            one file system, each with its own cache. Shared mappings miss the changes made \
-            through another mount, and `mv` of a file onto itself across two mounts removes the \
-            file.",
+            one file system, each with its own cache. Their programs act like those of \
+            different nodes, and `mv` of a file onto itself across two mounts removes the file.",
         remedy: "If programs use the same files through these mounts, keep one, and mount the \
             others again.",
     }
