@@ -787,7 +787,8 @@ impl KernelCache {
         Held(self, ino)
     }
 
-    fn is_asked(&self, ino: u64) -> bool {
+    /// Whether one of our threads is asking the kernel about an inode.
+    pub(crate) fn is_asked(&self, ino: u64) -> bool {
         self.shard(ino)
             .lock()
             .get(&ino)

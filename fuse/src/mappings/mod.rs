@@ -188,9 +188,17 @@ impl Mappings {
         offset: u64,
         length: u64,
         data: &FileData,
+        cache: &KernelCache,
     ) {
-        if self.may_be_mapped(node) {
-            self.twins.got(began, node, offset, length, data.clone());
+        if !self.may_be_mapped(node) {
+            return;
+        }
+        let fill = || self.twins.got(began, node, offset, length, data.clone());
+        if cache.is_asked(node) {
+            self.twins
+                .keeping_marks(node, offset..offset + length, fill);
+        } else {
+            fill();
         }
     }
 

@@ -206,6 +206,27 @@ impl Twins {
         self.keep(began, ino, offset, len, &data.into_payload(), Some(version));
     }
 
+    /// Runs `fill` while the kernel may have yet to act on a size that it has got earlier. It would
+    /// then truncate the new pages, so they keep the marks of the old ones.
+    pub(super) fn keeping_marks(&self, ino: u64, bytes: Range<u64>, fill: impl FnOnce()) {
+        let mark_of = |page| {
+            let table = self.pages.lock();
+            let old = table.pages.peek(&(ino, page))?;
+            let mark = (page, old.twin.truncated_at, old.truncated_by, old.began);
+            (old.truncated_by > 0).then_some(mark)
+        };
+        let marks = Vec::from_iter((bytes.start / PAGE..bytes.end / PAGE).filter_map(mark_of));
+
+        fill();
+        for (page, at, by, began) in marks {
+            if let Some(new) = self.pages.lock().pages.peek_mut(&(ino, page)) {
+                new.twin.truncated_at = new.twin.truncated_at.min(at);
+                new.truncated_by = new.truncated_by.max(by);
+                new.began = began;
+            }
+        }
+    }
+
     /// Records that the kernel has written pages back: the first `len` of these bytes.
     pub(super) fn written(&self, began: Began, ino: u64, offset: u64, len: u64, bytes: &Payload) {
         self.keep(began, ino, offset, len, bytes, None);
@@ -652,6 +673,24 @@ mod tests {
             Vec::from_iter(truncations),
             [BLOCK_SIZE, 9, 0, 0, BLOCK_SIZE]
         );
+    }
+
+    #[test]
+    fn reads_amid_a_probe_keep_the_truncation() {
+        let twins = Twins::new();
+        read(&twins, 7, 0, PAGE, 1, &page(1));
+        twins.share(Some(7));
+        twins.truncate(
+            7,
+            Data {
+                version: 2,
+                size: 5,
+            },
+        );
+
+        twins.keeping_marks(7, 0..PAGE, || read(&twins, 7, 0, PAGE, 3, &page(2)));
+        let twin = twins.of(7, 0, PAGE).remove(0).unwrap();
+        assert_eq!((twin.truncated_at, twin.bytes), (5, page(2)));
     }
 
     #[test]

@@ -162,6 +162,7 @@ impl Context {
         let cache = self.cache.clone();
         let ask = move |_: &Device| {
             let guest = probe.admit_guest();
+            let _held = cache.hold(node);
             let _ = probe.ask(node, generation);
             cache.processed(node, guest.thread);
         };

@@ -76,7 +76,8 @@ impl Context {
             let end = offset + data.len();
             self.cache.sizes(node, |sizes| sizes.offer(end));
         }
-        self.mappings.filled(began, node, offset, size, data);
+        self.mappings
+            .filled(began, node, offset, size, data, &self.cache);
     }
 
     /// Notes a file's last change, if programs may have mapped the file.

@@ -179,7 +179,7 @@ impl Context {
                 .await?;
             let is_shared = self.fs.disk().open_elsewhere(file.object()) != Some(false);
             drop(tokens);
-            let others = self.ask(file, Question::Fetch, is_shared).await?;
+            let others = self.ask(file, Question::Use, is_shared).await?;
             if !others.runs {
                 if others.can_store {
                     self.followed.add(file.0);

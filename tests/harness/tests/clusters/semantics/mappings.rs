@@ -976,7 +976,7 @@ fn stores_without_space_are_a_reported_loss() {
     soon("one report is left", || lost_stores(&cluster) == all[..1]);
     let problems = || cluster.status(2).expect("a status")["problems"].to_string();
     let left = problems();
-    assert!(left.contains("was full"), "{left}");
+    assert!(left.contains("had no space left"), "{left}");
     assert!(!left.contains("programs_barred"), "{left}");
 
     fs::remove_file(limited.join("a")).expect("a removal");
