@@ -872,6 +872,10 @@ impl KernelCache {
 
     /// Records the start of a purge. Pages that the kernel gets from now on may remain.
     fn begin_purge(inode: &mut Inode) {
+        let is_only_one = inode.purging == 0;
+        if let Some(sizes) = inode.sizes_mut() {
+            sizes.zeros.begin_purge(is_only_one);
+        }
         inode.set_pages(None);
         inode.wants_pages = false;
         inode.purging = inode.purging.saturating_add(1);

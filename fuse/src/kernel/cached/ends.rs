@@ -4,9 +4,39 @@
 
 use super::{Data, Inode, KernelCache};
 
+/// Where the zeros begin in the pages of a file that is open for writing. Its version is no guide:
+/// each purge can write a store back, and so would cause the next one.
+#[derive(Debug, Default)]
+pub(super) struct Zeros {
+    cached: Option<u64>,
+    /// Those that the running purges remove.
+    leaving: Option<u64>,
+}
+
+impl Zeros {
+    /// They may begin anywhere in pages that are older than this record.
+    pub(super) fn of(inode: &Inode) -> Zeros {
+        Zeros {
+            cached: (inode.has_pages || inode.wants_pages).then_some(0),
+            leaving: (inode.purging > 0).then_some(0),
+        }
+    }
+
+    pub(super) fn begin_purge(&mut self, is_only_one: bool) {
+        let earlier = self.leaving.filter(|_| !is_only_one);
+        self.leaving = earlier.into_iter().chain(self.cached.take()).min();
+    }
+}
+
 impl Inode {
-    fn may_have_pages_before(&self, version: u64) -> bool {
-        self.purging > 0 || self.pages().is_some_and(|pages| pages < version)
+    fn may_uncover_zeros(&mut self, sent: Data) -> bool {
+        let is_purging = self.purging > 0;
+        let has_older = self.pages().is_some_and(|pages| pages < sent.version);
+        let Some(zeros) = self.sizes_mut().map(|sizes| &sizes.zeros) else {
+            return is_purging || has_older;
+        };
+        let lie_before = |begin: Option<u64>| begin.is_some_and(|begin| begin < sent.size);
+        is_purging && lie_before(zeros.leaving) || has_older && lie_before(zeros.cached)
     }
 }
 
@@ -28,7 +58,7 @@ impl KernelCache {
         // So a READ that is under way checks the size itself. And a GETATTR waits for a probe,
         // because the purge makes the kernel drop its reply.
         inode.set_confirmed(None);
-        inode.may_have_pages_before(sent.version)
+        inode.may_uncover_zeros(sent)
     }
 
     /// Runs a purge of all pages.
@@ -48,10 +78,15 @@ impl KernelCache {
         }
     }
 
-    /// Whether the kernel surely has the size of this version of a file, and gets no other one
-    /// without a purge. Call this after `record_pages`.
-    pub(crate) fn has_size_of(&self, ino: u64, read: Data) -> bool {
-        self.shard(ino).lock().get(&ino).is_none_or(|inode| {
+    /// Records the end of a short READ. Returns whether the kernel surely has that version's size,
+    /// and gets no other one without a purge. Call this after `record_pages`.
+    pub(crate) fn record_end(&self, ino: u64, read: Data) -> bool {
+        self.shard(ino).lock().get_mut(&ino).is_none_or(|inode| {
+            if let Some(sizes) = inode.sizes_mut() {
+                let cached = sizes.zeros.cached.get_or_insert(read.size);
+                *cached = read.size.min(*cached);
+            }
+
             let is_resized = inode.replies().is_some_and(|r| r.is_under_change());
             !inode.is_doubtful(read) && inode.confirmed() <= Some(read.version) && !is_resized
         })

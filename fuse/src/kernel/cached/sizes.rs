@@ -7,6 +7,7 @@
 //! kernel raises `lowest`, because the inode's lock orders it against appends. Attributes can
 //! overtake a write whose offset the kernel has chosen already.
 
+use super::ends::Zeros;
 use super::{Data, KernelCache};
 use fuser::FileHandle;
 use std::collections::VecDeque;
@@ -40,6 +41,7 @@ pub(crate) struct Sizes {
     latest: u64,
     /// The sizes before it since the last change through this kernel, each with its end.
     replaced: VecDeque<(u64, Instant)>,
+    pub(super) zeros: Zeros,
     /// The number of handles that can write.
     writers: u32,
     asks_left: u8,
@@ -130,10 +132,12 @@ impl KernelCache {
         let is_cached =
             |found: &Data| !inode.is_doubtful(*found) && inode.confirmed() <= Some(found.version);
         let cached = found.filter(is_cached);
+        let zeros = Zeros::of(inode);
         let sizes = inode.rest().sizes.get_or_insert_with(|| Sizes {
             lowest: cached.map_or(0, |data| data.size),
             highest: cached.map_or(u64::MAX, |data| data.size),
             latest: found.map_or(u64::MAX, |data| data.size),
+            zeros,
             ..Sizes::default()
         });
         sizes.writers += 1;

@@ -137,7 +137,7 @@ impl Context {
                 size: offset + data.len(),
             };
             if data.len() == u64::from(size)
-                || self.cache.has_size_of(ino.0, read)
+                || self.cache.record_end(ino.0, read)
                 || Box::pin(self.may_end_short(ino.0, read, &mut attempts)).await?
             {
                 self.finish_page_fill(fill, offset, &data);
