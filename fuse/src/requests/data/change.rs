@@ -156,7 +156,8 @@ impl Context {
         if let Some(direct) = direct {
             direct.finish().await;
         }
-        if let Some(changing) = changing {
+        // A probe can itself cause a write-back, and would wait for this reply.
+        if let Some(changing) = changing.filter(|_| !is_writeback) {
             changing.finish().await;
         }
         result

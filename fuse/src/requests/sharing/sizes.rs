@@ -72,13 +72,7 @@ impl Context {
 
     /// Gives the kernel the size that another mount has pushed.
     pub(super) async fn adopt_size(&self, file: Ino) {
-        let adopted = async {
-            let found = self.fs.attributes(file).await.ok()?;
-            let sent = Self::data(&found)?;
-            let renewed = self.invalidator.renew(file.0, sent, false, true, 0);
-            renewed.await.ok()
-        };
-        let _ = timeout(ADOPTION_WAIT_MAX, adopted).await;
+        let _ = timeout(ADOPTION_WAIT_MAX, self.invalidator.look(file.0)).await;
     }
 
     /// Whether an asynchronous write may be an append that would replace another node's bytes.
