@@ -56,7 +56,7 @@ impl Fuse {
             }
         }
 
-        // Recent kernels then send SYNCFS for a mount without a block device too.
+        // From FUSE 7.47 on, the kernel then sends SYNCFS without a block device too.
         let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
         if greeting.is_recent {
             let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);

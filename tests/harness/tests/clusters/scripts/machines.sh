@@ -94,6 +94,10 @@ finish() {
     jobs -p | xargs -r kill 2>/dev/null || true
     soon is_off .
     remove_groups .
+    # The machines end without an uninstallation, so their mount points are still immutable.
+    for record in root?/var/lib/pulsar/mount-points/*; do
+        [ ! -f "$record" ] || chattr -i "${record%%/*}$(cat "$record")"
+    done
     exit $status
 }
 
