@@ -143,6 +143,14 @@ def asynchronous_ends():
     log = open(f"{far}/log", "rb").read()
     assert log.count(b"own") == results.count(4) and log.count(b"far") >= struct.unpack("q", counted)[0]
 
+    # Both nodes append at the same instant.
+    os.ftruncate(file, 0)
+    files = [file, os.open(f"{far}/log", os.O_RDWR | os.O_DIRECT)]
+    record = ctypes.create_string_buffer(b"two\n", 4)
+    with ThreadPoolExecutor(2) as both:
+        results = [count for _ in range(40) for count in both.map(lambda own: submit_one(own, write, record, 0, os.RWF_APPEND), files)]
+    assert open("log", "rb").read() == b"two\n" * results.count(4)
+
 
 def read_beside(change, seconds):
     """Two programs on each node read a log again and again. One of them keeps its descriptor."""

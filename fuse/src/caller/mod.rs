@@ -25,8 +25,8 @@ pub(super) use programs::{
 pub use programs::{DRIVER_NAME, IsService};
 pub(super) use rights::Rights;
 pub(super) use syscall::WriteCall;
-pub(super) use users::reliant_programs;
 pub use users::{Reliance, ReliantProgram};
+pub(super) use users::{is_mapped, reliant_programs};
 pub(super) use watches::{Mask, Scanner, Watches};
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads

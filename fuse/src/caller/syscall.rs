@@ -358,9 +358,14 @@ impl Thread {
         Place::of(self.0, PERHAPS).await == Some(Place::Nowhere)
     }
 
-    /// Whether `/proc` shows the thread asleep in the kernel's code for FUSE.
-    pub(crate) async fn waits_for_mount(self) -> bool {
-        let is_in_fuse = |stack: Vec<u8>| procfs::words(&stack).any(|w| w.starts_with("fuse_"));
+    /// Whether `/proc` shows the thread asleep in a write to a FUSE mount, by whatever call.
+    pub(crate) async fn waits_in_write(self) -> bool {
+        // Compilers differ in which of the kernel's functions keep a frame.
+        let is_write = |function: &str| {
+            function.starts_with("fuse_") && function.contains("_write_iter")
+                || function.starts_with("fuse_direct_IO")
+        };
+        let is_in_fuse = |stack: Vec<u8>| procfs::words(&stack).any(is_write);
         Place::of(self.0, PERHAPS)
             .await
             .is_some_and(|place| place != Place::Running)

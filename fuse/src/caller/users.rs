@@ -81,6 +81,19 @@ impl Thread {
     }
 }
 
+/// Whether any process has a shared, writable mapping of a file. The search begins with `likely`.
+pub(crate) fn is_mapped(device: Device, file: Ino, likely: Option<Thread>) -> io::Result<bool> {
+    let likely = likely.map(|process| process.0);
+    for process in likely.into_iter().chain(procfs::processes()?) {
+        let maps = procfs::read(process, "maps")?.unwrap_or_default();
+        let mut lines = maps.split(|byte| *byte == b'\n');
+        if lines.any(|line| parse_mapping(line, device) == Some((file, Reliance::Writes))) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Searches all processes for those that rely on these files of a device.
 pub(crate) fn reliant_programs(
     device: Device,

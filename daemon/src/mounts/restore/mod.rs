@@ -148,7 +148,6 @@ impl Mounts {
         self.state.lock().further = record.further;
 
         self.resume_all(handed, opens).await;
-        self.node.notices().defer_answers([].into());
 
         // An administrator may have acknowledged a loss while the blocked programs were on their
         // way to this daemon. But if the previous one could not save a loss, only the other nodes
@@ -174,9 +173,13 @@ impl Mounts {
             });
         }
 
+        let mut reviving = tokio::task::JoinSet::new();
         for held in held {
-            restoring.spawn(self.clone().revive_or_replace(held));
+            reviving.spawn(self.clone().revive_or_replace(held));
         }
+        while reviving.join_next().await.is_some() {}
+        self.node.notices().defer_answers([].into());
+
         while restoring.join_next().await.is_some() {}
         self.state.lock().has_restored = true;
     }

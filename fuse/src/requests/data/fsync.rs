@@ -42,6 +42,9 @@ impl Fuse {
             if cx.loss_guard.is_spoiled(ino.0, handle) {
                 return reply.error(errno(&FsError::Refused));
             }
+            if handles::is_direct(handle) && cx.guards_mappings() {
+                cx.push_pages(cx.ino(ino)).await;
+            }
             empty(synced, reply);
         });
     }

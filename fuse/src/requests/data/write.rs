@@ -213,7 +213,7 @@ impl Context {
                 AppendCheck::AskCaller => Box::pin(self.ask_position(caller, &write)).await?,
             };
             match self.write_at(caller, &write, at, began).await {
-                Err(FsError::Busy) if check == AppendCheck::TryEnd => {
+                Err(FsError::Busy) if matches!(at, At::ExpectedEnd(_)) => {
                     self.cache.sizes(ino.0, Sizes::missed_end);
                     check = AppendCheck::AskCaller;
                 }
@@ -254,11 +254,8 @@ impl Context {
             WriteCall::Positioned => Ok(At::Offset(write.offset)),
             WriteCall::Hidden => {
                 let bytes = write.offset..write.offset.saturating_add(write.length);
-                let file = self.ino(ino);
-                if self.may_be_late_append(caller.thread, file, bytes).await? {
-                    return Err(FsError::Conflict);
-                }
-                Ok(At::Offset(write.offset))
+                self.place_hidden_write(caller.thread, self.ino(ino), bytes)
+                    .await
             }
         }
     }

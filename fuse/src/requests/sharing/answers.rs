@@ -1,5 +1,6 @@
 //! Tells other mounts how this one's programs use a file, and fetches their stores from the kernel.
 
+use crate::caller::{self, Thread};
 use crate::handles::library::Library;
 use crate::handles::users::Access;
 use crate::helper::Inode;
@@ -7,13 +8,16 @@ use crate::requests::context::Context;
 use fs::Ino;
 use sld::{FileUse, Question, Storer};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The time that a program gets between its open and its first store. No request announces either
 /// its mapping or that store.
 const FIRST_STORE: Duration = Duration::from_millis(50);
 /// How often the mount looks whether such a program has closed the file.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A mapping counts as present if `/proc` takes longer than this.
+const SEARCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Context {
     /// Answers the question of another mount.
@@ -35,8 +39,12 @@ impl Context {
             return found;
         }
 
+        if matches!(question, Question::Use | Question::Stores) && self.has_stores(node) {
+            self.forget_unmapped_stores(ino).await;
+        }
         match question {
             Question::Use => {}
+            Question::Pages => self.drop_old_pages(ino).await,
             Question::Size => self.adopt_size(ino).await,
             Question::Fetch => self.fetch_stores(node).await,
             Question::Stores if self.has_stores(node) => {}
@@ -62,6 +70,25 @@ impl Context {
     /// After a loss, the mount refuses all further stores.
     pub(super) fn has_stores(&self, node: u64) -> bool {
         self.mappings.has_stores(node) && !self.loss_guard.has_spoiled(node)
+    }
+
+    /// The kernel reports no `munmap`, and another program may keep a descriptor for ever.
+    async fn forget_unmapped_stores(&self, ino: Ino) {
+        // A search can wait for a process that waits for a mount, and must not pile threads up.
+        static SEARCHES: Semaphore = Semaphore::const_new(4);
+        let (Some(device), Ok(permit)) = (self.invalidator.device_number(), SEARCHES.try_acquire())
+        else {
+            return;
+        };
+
+        let likely = self.loss_guard.living_mapper(ino);
+        let search = self.runtime.spawn_blocking(move || {
+            let _permit = permit;
+            Thread::are_all_seen() && caller::is_mapped(device, ino, likely).is_ok_and(|is| !is)
+        });
+        if let Ok(Ok(true)) = timeout(SEARCH_WAIT_MAX, search).await {
+            self.mappings.set_stores(ino.0, false);
+        }
     }
 
     fn storer(&self, ino: Ino) -> Storer {

@@ -1,8 +1,8 @@
-//! Keeps asynchronous calls from using an old size.
+//! Pushes changes to the kernels that would not ask for them.
 //!
-//! On a descriptor that bypasses the pages, such a call asks for no attributes. A read ends at the
-//! size that the kernel has cached, without a request. A write with `RWF_APPEND` begins there, and
-//! nothing shows its flag.
+//! On a descriptor that bypasses the pages, an asynchronous call asks for no attributes. A read
+//! ends at the size that the kernel has cached, without a request. A write with `RWF_APPEND` begins
+//! there, and nothing shows its flag. A store into a mapping sends no request either.
 //!
 //! Invariant: a change of the size returns only when each kernel that has the file open for reading
 //! and writing has got it. Other readers ask by themselves, so nobody waits for them.
@@ -11,7 +11,7 @@ use crate::caller::Thread;
 use crate::kernel::cached::sizes::Sizes;
 use crate::requests::context::Context;
 use foldhash::HashMap;
-use fs::ops::data::Seek;
+use fs::ops::data::{At, Seek};
 use fs::{FsError, Ino};
 use parking_lot::Mutex;
 use sld::Question;
@@ -53,11 +53,21 @@ impl Followed {
 impl Context {
     /// Call this without a token, after a change that may have given a file another size.
     pub(crate) async fn push_size(&self, file: Ino) {
+        self.push(file, Question::Size).await;
+    }
+
+    /// Call this without a token, after a sync. The program may then pass the turn to another node,
+    /// where a store into an old page would look like a conflict.
+    pub(crate) async fn push_pages(&self, file: Ino) {
+        self.push(file, Question::Pages).await;
+    }
+
+    async fn push(&self, file: Ino, question: Question) {
         let Some(count) = self.followed.count(file.0).filter(|_| self.can_ask()) else {
             return;
         };
         // The box keeps the futures of all other changes small.
-        let others = Box::pin(self.ask(file, Question::Size, true)).await;
+        let others = Box::pin(self.ask(file, question, true)).await;
         if others.is_ok_and(|others| !others.can_store) || !self.has_writer(file.0) {
             self.followed.remove_unchanged(file.0, count);
         }
@@ -75,22 +85,43 @@ impl Context {
         let _ = timeout(ADOPTION_WAIT_MAX, self.invalidator.look(file.0)).await;
     }
 
-    /// Whether an asynchronous write may be an append that would replace another node's bytes.
-    pub(crate) async fn may_be_late_append(
+    /// Purges the pages that another mount has changed.
+    pub(super) async fn drop_old_pages(&self, file: Ino) {
+        let dropped = async {
+            let found = self.fs.attributes(file).await.ok()?;
+            let sent = Self::data(&found)?;
+            let renewed = self.invalidator.renew(file.0, sent, false, true, 0);
+            renewed.await.ok()
+        };
+        if self.cache.may_have_old_pages(file.0) {
+            let _ = timeout(ADOPTION_WAIT_MAX, dropped).await;
+        }
+    }
+
+    /// The position of an asynchronous write.
+    ///
+    /// # Errors
+    /// `Conflict` if it may be an append that would replace another node's bytes.
+    pub(crate) async fn place_hidden_write(
         &self,
         thread: Thread,
         file: Ino,
         bytes: Range<u64>,
-    ) -> Result<bool, FsError> {
-        let was_end = |sizes: &mut Sizes| sizes.was_recent_end(bytes.start);
+    ) -> Result<At, FsError> {
+        let offset = bytes.start;
+        let was_end = |sizes: &mut Sizes| sizes.was_recent_end(offset);
         if self.cache.sizes(file.0, was_end) != Some(true) {
-            return Ok(false);
+            return Ok(At::Offset(offset));
+        }
+        // Another node may append before this write has its token.
+        if self.fs.attributes(file).await?.size == offset {
+            return Ok(At::ExpectedEnd(offset));
         }
 
-        match self.fs.seek(file, bytes.start, Seek::Data).await {
+        match self.fs.seek(file, offset, Seek::Data).await {
             // The kernel lets a thread go on only if its write extends nothing.
-            Ok(data) if data < bytes.end => Ok(thread.waits_for_mount().await),
-            Ok(_) | Err(FsError::NoAddress) => Ok(false),
+            Ok(data) if data < bytes.end && thread.waits_in_write().await => Err(FsError::Conflict),
+            Ok(_) | Err(FsError::NoAddress) => Ok(At::Offset(offset)),
             Err(error) => Err(error),
         }
     }

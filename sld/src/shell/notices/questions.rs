@@ -16,6 +16,8 @@ pub enum Question {
     Stores,
     /// It gives its kernel the new size, if a program has the file open for reading and writing.
     Size,
+    /// It drops the old pages of the file, if a program could store into them.
+    Pages,
 }
 
 /// How the programs of a node use a file.

@@ -128,7 +128,9 @@ fn a_second_program_waits_for_stores() {
     kill(pid, Signal::SIGTERM).expect("a signal");
     assert_eq!(killed.end().signal(), Some(libc::SIGTERM));
 
+    // A descriptor without a mapping holds nobody up.
     let opener = Opener::waits_for(&far);
+    let _descriptor = open(&near);
     drop(mapping);
     assert!(opener.end().success());
 }
@@ -195,4 +197,20 @@ fn two_stores_into_one_byte_are_reported() {
     soon("the loss has its file", || {
         pulsar(&cluster, 3, &["losses"]).contains("mapped")
     });
+}
+
+/// semantics.md: "Or call `msync` or `fsync` before the next node's turn."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn synced_turns_are_no_conflict() {
+    let cluster = RealCluster::up(&Options::default());
+    let paths = new_file(&cluster);
+    let mut mappings = paths.each_ref().map(|path| map(path));
+
+    for turn in 1..=20 {
+        let mapping = &mut mappings[usize::from(turn) % 2];
+        mapping.store(0, &[turn]).expect("a store");
+        mapping.sync().expect("msync");
+    }
+    assert_eq!(fs::read(&paths[1]).expect("a read")[0], 20);
 }
