@@ -47,8 +47,13 @@ async fn tell(node: Arc<Node>, fs: FsId, refused: RefusedOpen) {
         .nodes
         .get(&storer.node)
         .map_or("?", |other| &other.name);
+    let fate = if refused.has_failed {
+        "has failed with EBUSY"
+    } else {
+        "waits"
+    };
     let text = format!(
-        "an open has failed with EBUSY, because another node has mapped the file: in {fs}:/{file}, \
+        "an open {fate}, because another node has mapped the file: in {fs}:/{file}, \
          {} on node {place} has stores that it has neither synced nor unmapped, and {} has waited \
          {} s for that; run both on one node, or, if they share the file on purpose, run 'pulsar \
          fs set {fs} mappings=shared'",
@@ -56,5 +61,5 @@ async fn tell(node: Arc<Node>, fs: FsId, refused: RefusedOpen) {
         program(refused.pid, refused.name),
         refused.waited.as_secs(),
     );
-    node.events().add(Kind::Mount, true, text);
+    node.events().add(Kind::Mount, refused.has_failed, text);
 }

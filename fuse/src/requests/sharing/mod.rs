@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Returns whether the file system has the setting `mappings=shared`.
 pub type SharesMappings = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Tells the administrator of an open that has failed. Must return at once.
+/// Tells the administrator of an open that waits long, and again if it fails. Must return at once.
 pub type OnRefusedOpen = Arc<dyn Fn(RefusedOpen) + Send + Sync>;
 
 /// An open that has waited in vain for the stores of another node.
@@ -36,12 +36,14 @@ pub type OnRefusedOpen = Arc<dyn Fn(RefusedOpen) + Send + Sync>;
 pub struct RefusedOpen {
     /// The file.
     pub ino: Ino,
-    /// The process whose open has failed.
+    /// The process that opens it.
     pub pid: u32,
     /// Its name, as the program itself has chosen it.
     pub name: Option<String>,
     /// How long it has waited.
     pub waited: Duration,
+    /// Whether it has given up.
+    pub has_failed: bool,
     /// The program in its way.
     pub storer: Storer,
 }

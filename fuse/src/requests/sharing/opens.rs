@@ -26,6 +26,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long an open waits for the stores of another node.
 const STORES_WAIT_MAX: Duration = Duration::from_secs(60);
+/// After this time, an event explains the wait.
+const TELL_AFTER: Duration = Duration::from_secs(10);
 /// The longest pause between two questions meanwhile.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// How long `ETXTBSY` takes. The kernel reports a close only after it has returned, and a script
@@ -110,6 +112,7 @@ impl Context {
         let access = access_of(opener.flags);
         let flags = translate::open_flags(opener.flags);
         let mut first_refusal = None;
+        let mut has_told = false;
         loop {
             let _opening = self.handles.users.begin_open(file.0, access);
             let start = self.cache.begin();
@@ -156,10 +159,18 @@ impl Context {
             unclaimed.claim();
             self.fs.close(file).await?;
             let waited = first_refusal.get_or_insert_with(Instant::now).elapsed();
-            match storer {
-                None => self.await_close(waited).await?,
-                Some(storer) => Box::pin(self.await_sync(opener, file, storer, waited)).await?,
+            let Some(storer) = storer else {
+                self.await_close(waited).await?;
+                continue;
+            };
+
+            let request = opener.request.filter(|_| waited < STORES_WAIT_MAX);
+            if request.is_none() || waited >= TELL_AFTER && !has_told {
+                self.tell_of_wait(opener, file, storer, waited, request.is_none());
+                has_told = true;
             }
+            let request = request.ok_or(FsError::Busy)?;
+            Box::pin(self.await_sync(opener.thread, request, waited)).await?;
         }
     }
 
@@ -277,32 +288,37 @@ impl Context {
         Ok(())
     }
 
-    /// Pauses before the next question, or ends the wait.
-    async fn await_sync(
+    fn tell_of_wait(
         &self,
         opener: Opener<'_>,
-        file: Ino,
+        ino: Ino,
         storer: Storer,
         waited: Duration,
-    ) -> Result<(), FsError> {
-        let Some(request) = opener.request.filter(|_| waited < STORES_WAIT_MAX) else {
-            let pid = opener.actor.process;
-            let name = Thread(pid).program();
-            (self.on_refused_open)(RefusedOpen {
-                ino: file,
-                pid,
-                name,
-                waited,
-                storer,
-            });
-            return Err(FsError::Busy);
-        };
+        has_failed: bool,
+    ) {
+        let pid = opener.actor.process;
+        (self.on_refused_open)(RefusedOpen {
+            ino,
+            pid,
+            name: Thread(pid).program(),
+            waited,
+            has_failed,
+            storer,
+        });
+    }
 
+    /// Pauses before the next question.
+    async fn await_sync(
+        &self,
+        thread: u32,
+        request: &Unanswered,
+        waited: Duration,
+    ) -> Result<(), FsError> {
         let pausing = pin!(async {
             // Few programs expect `EINTR` from an open, so routine signals wait.
             let interrupted = async {
                 self.waits.interrupted(request.id()).await;
-                Thread(opener.thread).urgently_interrupted().await;
+                Thread(thread).urgently_interrupted().await;
             };
             let pause = (waited / 2).clamp(Duration::from_millis(2), PAUSE_MAX);
             tokio::select! {

@@ -193,7 +193,10 @@ pub(crate) const UNPROMISED: &[&str] = &[
     "daemon::settings::disks::Entry",
     "daemon::settings::disks::Places",
     "daemon::settings::listen::Place",
-    // A daemon and its process of echoes run the same program.
+    // A daemon and its own processes run the same program.
+    "fuse::helper::orders::Action",
+    "fuse::helper::orders::Inode",
+    "fuse::helper::orders::Order",
     "fuse::echo::Refusal",
     "fuse::echo::orders::Answer",
     "fuse::echo::orders::Failure",

@@ -169,6 +169,7 @@ fn the_wait_ends_with_advice() {
 
     let refused = sys::open(&far, true, 0).expect_err("the stores stay unsynced");
     assert_eq!(refused.raw_os_error(), Some(libc::EBUSY));
+    assert_eq!(wait_events(&cluster, "an open waits").len(), 1);
     let event = wait_events(&cluster, "ebusy").remove(0);
     let program = format!("process {}", std::process::id());
     assert_eq!(event.matches(&program).count(), 2, "{event}");
