@@ -71,10 +71,6 @@ impl Mounts {
         )?;
 
         let siblings = SiblingMounts::join(&self.list);
-        if let Some(notices) = &options.notices {
-            self.handle_notices(notices, fs);
-        }
-
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(&invalidator, quiescer.clone()),
@@ -129,6 +125,14 @@ impl Mounts {
             runtime,
             stop,
         });
+        Ok(self.register(fs, mount))
+    }
+
+    /// From now on, the mount gets the upcalls.
+    fn register(self: &Arc<Self>, fs: &Arc<FileSystem>, mount: Arc<Mount>) -> Arc<Context> {
+        if let Some(notices) = &mount.notices {
+            self.handle_notices(notices, fs);
+        }
 
         let cx = Arc::new(Context {
             fs: FileSystem::clone(fs),
@@ -138,7 +142,7 @@ impl Mounts {
         if let Some(locks) = &cx.locks {
             Self::follow_locks(locks, Arc::downgrade(&cx));
         }
-        Ok(cx)
+        cx
     }
 
     fn add_loss_guard(&self, options: &ServeOptions) -> Arc<LossGuard> {
