@@ -553,8 +553,8 @@ fn nobody_writes_below_a_waiting_mount() {
     let dir = cluster.dir().join("later");
     let _tree = Tree(dir.clone());
     sh(cluster.dir(), "mkdir later; umount n1");
-    cluster.stop(&[2, 3]);
-    pulsar(&cluster, 1, &["restart"]);
+    cluster.stop(&[1, 2, 3]);
+    pulsar(&cluster, 1, &["start"]);
 
     let mut mount = std::process::Command::new(cluster.program());
     mount.arg("--config").arg(cluster.config(1));
