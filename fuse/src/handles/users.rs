@@ -1,7 +1,7 @@
 //! The programs that run a file, and those that are about to open it.
 //!
 //! Invariant: an opener enters this table before it asks the other nodes, and leaves it only when
-//! it has its handle or gives up. So of two openers on different nodes, at least one sees the other.
+//! it has its handle or gives up. So of two openers on different nodes, one sees the other.
 
 use crate::mount_state::{Fact, Mirrored, MountState};
 use foldhash::HashMap;

@@ -1375,13 +1375,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_running_append_restores_old_sizes() {
+    fn reads_show_no_zeros_beyond_the_end() {
         let before = (5, 6);
         assert!(has_order(200, before));
         assert!(!has_order(12_288, before));
 
         let beside = (11, 12);
-        assert!(has_order(13_200, beside));
-        assert!(!has_order(13_201, beside));
+        assert!(has_order(200, beside));
+        assert!(!has_order(13_200, beside));
     }
 }

@@ -413,20 +413,13 @@ fn echoes_hinder_no_remount() {
 #[ignore = "needs root and /dev/fuse"]
 fn echoes_swallow_no_mapped_stores() {
     let scene = Scene::new("head -c 4096 /dev/zero >file");
-    let open = |dir: &Path| {
-        File::options()
-            .read(true)
-            .write(true)
-            .open(dir.join("file"))
-            .unwrap()
-    };
-    let file = open(&scene.here);
+    let file = sys::open(&scene.here.join("file"), true, 0).unwrap();
     let mut mapping = Mapping::new(&file, 4096, true).unwrap();
+    let writer = File::options().write(true).open(scene.there.join("file"));
+    let writer = writer.unwrap();
     for round in 0..10 {
         mapping.store(round, b"x").unwrap();
-        open(&scene.there)
-            .write_all_at(b"y", 4096 + round as u64)
-            .unwrap();
+        writer.write_all_at(b"y", 4096 + round as u64).unwrap();
         scene.events();
     }
 

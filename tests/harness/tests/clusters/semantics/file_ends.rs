@@ -3,7 +3,8 @@
 use super::kernels::calls;
 use harness::cluster::{Options, RealCluster};
 
-/// semantics.md: "A read returns only bytes that the file has had at that place."
+/// semantics.md: "A read returns only bytes that the file has had at that place, also while
+/// another program extends or truncates it."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn readers_of_logs_get_no_zeros() {

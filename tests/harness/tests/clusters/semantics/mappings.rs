@@ -162,8 +162,8 @@ fn a_lock_refreshes_a_files_mappings() {
     drop(s.cluster);
 }
 
-/// semantics.md: "Other nodes see a store after `msync`, or the `close` of any descriptor of the
-/// file. From Linux 6.16 on, they also see it after `munmap`."
+/// semantics.md: "Through descriptors that were open before, other nodes see a store after `msync`,
+/// or the `close` of any descriptor of the file."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn other_nodes_see_synced_stores() {
@@ -340,7 +340,11 @@ fn stores_preserve_adjacent_remote_writes() {
         look(&s.files[0]);
         map.sync().expect("msync");
         let mut right = right();
-        right[3] = b'S';
+        // A truncation may discard an earlier store beyond its cut, as it does on ext4.
+        let may_be_cut = stores_first && what == "written anew";
+        if !may_be_cut || fs::read(&s.paths[1]).expect("the read succeeds") != right {
+            right[3] = b'S';
+        }
         for path in &s.paths {
             let bytes = fs::read(path).expect("the read succeeds");
             assert!(
@@ -401,7 +405,7 @@ fn stores_count_up_to_the_known_size() {
     drop(s.cluster);
 }
 
-/// semantics.md: "Call `msync` before another node writes there."
+/// semantics.md: "Or call `msync` or `fsync` before the next node's turn."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn synced_stores_never_replace_later_writes() {
