@@ -271,7 +271,7 @@ fn killed_daemons_end_without_their_fd_keepers() {
         cluster.dir(),
         &format!("cat /proc/{daemon}/task/*/stack || true"),
     );
-    let is_killable = stacks.contains("fuse_launder_folio_killable");
+    let is_killable = stacks.contains("_killable");
     let survivors = usize::from(!is_killable);
 
     for pid in fd_keepers(&cluster).into_iter().chain([daemon]) {
