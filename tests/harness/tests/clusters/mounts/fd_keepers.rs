@@ -250,7 +250,10 @@ fn killed_daemons_end_without_their_fd_keepers() {
     command.args(["-c", MAPPER]);
     command.arg(cluster.mount(1).join("mapped"));
     let mut mapper = Worker::spawn(command);
-    fs::read(cluster.mount(2).join("mapped")).expect("a read");
+    // A new access time would take the token away, and the stores would then wait in a fault.
+    let path = cluster.mount(2).join("mapped");
+    let reader = harness::sys::open(&path, false, nix::libc::O_NOATIME);
+    std::io::read_to_string(reader.expect("it opens")).expect("a read");
     let bystander = open(&cluster.mount(3).join("bystander"));
     cluster.verb("pause", &[2]);
     mapper.tell("touch");
