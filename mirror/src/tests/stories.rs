@@ -374,7 +374,9 @@ async fn the_other_copy_repairs_a_flipped_bit() {
     home(&world).await;
     assert_eq!(value(&world.disks[&1].peek(here)), 8);
 
-    // A scrub finds damage in the copy that nobody has read.
+    // That read has also repaired the other copy. A scrub finds damage that nobody has read.
+    assert_eq!(value(&world.disks[&2].peek(there)), 9);
+    world.disks[&2].flip_bit(place(&world, 2, 1, 280), 12_345);
     let mirror = &world.nodes[&2].1;
     mirror.scrub();
     let mut events = mirror.events();
