@@ -505,9 +505,10 @@ enum FsCommand {
         /// Name of the file system
         name: String,
         /// copies=3, limit=2T, reserve=1T, spread=rack, class=ssd or structures=ssd; except for
-        /// copies, these also take 'none'. structures is the class for the metadata. With events=on,
-        /// inotify reports the changes of all nodes. With mappings=shared, several nodes may store
-        /// into one mapped file at the same time, and mappings=exclusive forbids that again
+        /// copies, these also take 'none'. structures is the class for the metadata. With
+        /// events=on, inotify reports the changes of all nodes. With mappings=shared, several nodes
+        /// may store into one mapped file at the same time, and mappings=exclusive forbids that
+        /// again
         #[arg(value_parser = mkfs::setting)]
         setting: FsSetting,
         /// Do not ask before keeping only one copy. The command asks only on a terminal

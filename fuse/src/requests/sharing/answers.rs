@@ -76,8 +76,10 @@ impl Context {
     async fn forget_unmapped_stores(&self, ino: Ino) {
         // A search can wait for a process that waits for a mount, and must not pile threads up.
         static SEARCHES: Semaphore = Semaphore::const_new(4);
-        let (Some(device), Ok(permit)) = (self.invalidator.device_number(), SEARCHES.try_acquire())
-        else {
+        let Some(device) = self.invalidator.device_number() else {
+            return;
+        };
+        let Ok(permit) = SEARCHES.try_acquire() else {
             return;
         };
 
