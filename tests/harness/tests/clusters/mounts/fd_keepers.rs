@@ -246,14 +246,14 @@ fn killed_daemons_end_without_their_fd_keepers() {
     let (daemon, _) = pid.split_once(' ').expect("two words");
     let daemon: i32 = daemon.parse().expect("a number");
 
+    // A later open would drop the mapped pages, and the stores would then wait in a fault.
+    fs::write(cluster.mount(1).join("mapped"), "").expect("a file");
+    let reader = fs::File::open(cluster.mount(2).join("mapped")).expect("it opens");
     let mut command = std::process::Command::new("python3");
     command.args(["-c", MAPPER]);
     command.arg(cluster.mount(1).join("mapped"));
     let mut mapper = Worker::spawn(command);
-    // A new access time would take the token away, and the stores would then wait in a fault.
-    let path = cluster.mount(2).join("mapped");
-    let reader = harness::sys::open(&path, false, nix::libc::O_NOATIME);
-    std::io::read_to_string(reader.expect("it opens")).expect("a read");
+    std::io::read_to_string(reader).expect("a read");
     let bystander = open(&cluster.mount(3).join("bystander"));
     cluster.verb("pause", &[2]);
     mapper.tell("touch");
