@@ -6,6 +6,9 @@
 //!
 //! Invariant: a change of the size returns only when each kernel that has the file open for reading
 //! and writing has got it. Other readers ask by themselves, so nobody waits for them.
+//!
+//! Excludes: a kernel that takes longer than `ADOPTION_WAIT_MAX`. Its mount answers all the same,
+//! and an asynchronous read there can still end at the old size.
 
 use crate::caller::Thread;
 use crate::kernel::cached::sizes::Sizes;

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a mount must do before it says how its programs use a file.
+/// The receiving mount takes this step, and then says how its programs use a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
     /// It notes that the sender opens the file for reading and writing, and so needs `Size`.
