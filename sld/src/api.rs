@@ -11,9 +11,11 @@
 //! The disk writes the versions behind, in an order that respects every `after`. It does so within
 //! seconds, when another node wants a token, or when `flush` is called.
 
+mod node_set;
 mod order;
 mod stored;
 
+pub use node_set::NodeSet;
 pub use order::in_disk_order;
 pub(crate) use order::in_even_pieces;
 pub use stored::{StoredBlocks, each_dated_tag, each_tag, newer_by_tags};
@@ -655,6 +657,14 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// has just joined or come back. The caller must hold the object's token. Under a shared one,
     /// only those opens surely count that a node has made under the exclusive token.
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
+
+    /// Like `open_elsewhere`, but names the other nodes that may have the object open.
+    fn openers(&self, object: ObjectId) -> NodeSet {
+        match self.open_elsewhere(object) {
+            Some(false) => NodeSet::NONE,
+            _ => NodeSet::ALL,
+        }
+    }
 
     /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>>;

@@ -19,9 +19,9 @@ pub mod tokens;
 pub use absence::{Grant, Granted};
 pub use api::{
     After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
-    FlushTarget, InWindow, LossReports, Mode, Need, ObjectId, Operation, PendingRead, Purpose,
-    RUN_MAX, RUN_MIN, ReserveLeft, StoredBlocks, TokenSet, Upcalls, Usage, Use, Want, Write,
-    WriteClass, WriteId, ZEROS, each_dated_tag, each_tag, in_disk_order,
+    FlushTarget, InWindow, LossReports, Mode, Need, NodeSet, ObjectId, Operation, PendingRead,
+    Purpose, RUN_MAX, RUN_MIN, ReserveLeft, StoredBlocks, TokenSet, Upcalls, Usage, Use, Want,
+    Write, WriteClass, WriteId, ZEROS, each_dated_tag, each_tag, in_disk_order,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;

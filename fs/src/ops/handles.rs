@@ -7,7 +7,7 @@ use crate::store::inode::{APPEND_ONLY, Attributes, IMMUTABLE, Ino, PARTLY_FREED,
 use crate::store::parents;
 use crate::store::transaction::Source;
 use cluster::{BlockNo, BoxFuture};
-use sld::{DiskError, FlushTarget, Mode, ObjectId};
+use sld::{DiskError, FlushTarget, Mode, NodeSet, ObjectId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Access for which a file is opened.
@@ -26,9 +26,9 @@ pub struct OpenFlags {
 pub struct Opened {
     /// Its attributes at that moment.
     pub attributes: Attributes,
-    /// If false, no other node has it open for writing. After an open for writing, no other node
-    /// has it open at all.
-    pub may_be_shared: bool,
+    /// No node but these has it open for writing. After an open for writing, no other one has it
+    /// open at all.
+    pub openers: NodeSet,
 }
 
 /// The inodes that this node has open, with the number of opens.
@@ -338,7 +338,7 @@ impl FileSystem {
         }
         Ok(Opened {
             attributes: inode.attributes(),
-            may_be_shared: self.disk.open_elsewhere(ino.object()) != Some(false),
+            openers: self.disk.openers(ino.object()),
         })
     }
 

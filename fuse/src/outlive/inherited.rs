@@ -256,7 +256,7 @@ impl Context {
             self.mappings.opened(node, handle);
             if handles::is_direct(handle) {
                 self.cache.add_writer(node, None);
-                self.followed.add(node);
+                self.followed.add(node, sld::NodeSet::ALL);
             }
         }
         self.mappings.restore_watched(facts, &self.cache);

@@ -7,7 +7,7 @@ use crate::mount_state::Fact;
 use cluster::BoxFuture;
 use fs::{Attributes, Ino, MountId};
 use parking_lot::Mutex;
-use sld::{FileUse, Mode, Question};
+use sld::{FileUse, Mode, NodeSet, Question};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -42,8 +42,8 @@ pub(crate) trait MountUpcalls: Send + Sync {
     /// Writes back its mapped pages, and refreshes the kernel's attributes if it may check
     /// permissions against them.
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
-    /// Answers the question of another mount.
-    fn answer(&self, ino: Ino, question: Question) -> BoxFuture<'_, FileUse>;
+    /// Answers the question of another mount. `asker` has its node, unless that is this one.
+    fn answer(&self, ino: Ino, question: Question, asker: NodeSet) -> BoxFuture<'_, FileUse>;
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
     /// A node has died, and may have changed the files whose tokens are not here.
@@ -153,7 +153,9 @@ impl MountUpcalls for Context {
         let open = self.handles.all().into_iter().map(|(_, node)| Ino(node));
         let open = BTreeSet::from_iter(open.filter(|ino| files.contains(ino)));
         let mut found = match self.invalidator.device_number() {
-            Some(device) if !open.is_empty() => caller::reliant_programs(device, &open)?,
+            Some(device) if !open.is_empty() => {
+                caller::reliant_programs(device, self.numbering(), &open)?
+            }
             _ => BTreeSet::new(),
         };
 
@@ -183,8 +185,8 @@ impl MountUpcalls for Context {
         })
     }
 
-    fn answer(&self, ino: Ino, question: Question) -> BoxFuture<'_, FileUse> {
-        Box::pin(self.tell_use(ino, question))
+    fn answer(&self, ino: Ino, question: Question, asker: NodeSet) -> BoxFuture<'_, FileUse> {
+        Box::pin(self.tell_use(ino, question, asker))
     }
 
     fn reset(&self) {

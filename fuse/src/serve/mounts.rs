@@ -22,7 +22,7 @@ use crate::requests::translate::Identity;
 use crate::requests::upcalls::{MountList, MountUpcalls, SiblingMounts};
 use fs::{FileSystem, Ino, MountId};
 use parking_lot::Mutex;
-use sld::{FileUse, Locks, Notices, ObjectId};
+use sld::{FileUse, Locks, NodeSet, Notices, ObjectId};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,6 +58,7 @@ impl Mounts {
         let identity = Identity::new(
             fs.root(),
             HiddenRoot::of(options.hidden_root.clone(), &options.mount_state),
+            options.mount_state.numbers().clone(),
         );
         let root = identity.root_node();
         let runtime = Handle::current();
@@ -173,13 +174,14 @@ impl Mounts {
         }
 
         let mounts = Arc::downgrade(self);
-        notices.on_question(Box::new(move |object, question| {
+        notices.on_question(Box::new(move |from, object, question| {
             let mounts = mounts.upgrade()?;
             Some(Box::pin(async move {
                 let mut all = FileUse::default();
                 if let ObjectId::Inode(ino) = object {
+                    let asker = NodeSet::of(from);
                     for mount in mounts.all() {
-                        all = all.join(mount.answer(Ino(ino), question).await);
+                        all = all.join(mount.answer(Ino(ino), question, asker).await);
                     }
                 }
                 all

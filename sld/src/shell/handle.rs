@@ -8,8 +8,8 @@ use super::search::Wanted;
 use crate::absence::Courtesy;
 use crate::api::{
     Block, CommitMark, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow,
-    LossReports, Mode, Need, ObjectId, Operation, PendingRead, Purpose, ReserveLeft, StoredBlocks,
-    TokenSet, Upcalls, Usage, Use, Want,
+    LossReports, Mode, Need, NodeSet, ObjectId, Operation, PendingRead, Purpose, ReserveLeft,
+    StoredBlocks, TokenSet, Upcalls, Usage, Use, Want,
 };
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
@@ -475,6 +475,10 @@ impl Disk for PulsarDisk {
 
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
         self.shared.node.look(|t| t.holder.open_elsewhere(object))
+    }
+
+    fn openers(&self, object: ObjectId) -> NodeSet {
+        self.shared.node.look(|t| t.holder.openers(object))
     }
 
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {

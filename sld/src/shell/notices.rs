@@ -7,8 +7,8 @@
 //! Invariants:
 //! - `tell` returns when each member that was up at the call has acted on the notice, or has ended
 //!   that incarnation. It also returns when this node is no longer a member.
-//! - `ask` returns only with an answer from each member of one view. A node that restarts keeps its
-//!   open files, so its next daemon must answer in its place.
+//! - `ask` returns only with an answer from each chosen member of one view. A node that restarts
+//!   keeps its open files, so its next daemon must answer in its place.
 //! - The sender resends notices, since messages can be lost. While a node acts on a notice, it
 //!   ignores duplicates.
 //! - The number of notices that a node acts on at a time is limited. Further ones are dropped, and
@@ -21,7 +21,7 @@ mod questions;
 
 pub use questions::{FileUse, Question, Storer};
 
-use crate::api::{DiskError, ObjectId};
+use crate::api::{DiskError, NodeSet, ObjectId};
 use crate::calls::{Cause, waiting_for};
 use cluster::calls::Calls;
 use cluster::{
@@ -64,9 +64,9 @@ pub(crate) enum NoticeMessage {
 /// Acts on a notice. Returns `None` if it has nothing to do, now or ever again.
 pub type Heed = Box<dyn Fn(ObjectId) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
-/// Answers a question. Returns `None` if it never will again.
+/// Answers the question of a node. Returns `None` if it never will again.
 pub type Answerer =
-    Box<dyn Fn(ObjectId, Question) -> Option<BoxFuture<'static, FileUse>> + Send + Sync>;
+    Box<dyn Fn(NodeId, ObjectId, Question) -> Option<BoxFuture<'static, FileUse>> + Send + Sync>;
 
 struct Node {
     cluster: Arc<dyn Cluster>,
@@ -121,7 +121,8 @@ impl Notices {
         *self.node.deferred.lock() = objects;
     }
 
-    /// Asks all other members how their programs use a file. Waits while this node is no member.
+    /// Asks the other members among `nodes` how their programs use a file. Waits while this node is
+    /// no member.
     ///
     /// # Errors
     /// `Shutdown` when the node stops.
@@ -129,11 +130,17 @@ impl Notices {
         &self,
         object: ObjectId,
         question: Question,
+        nodes: NodeSet,
     ) -> BoxFuture<'_, Result<FileUse, DiskError>> {
+        let chosen = move |view: &View| {
+            let mut up = others(view)?;
+            up.retain(|node, _| nodes.has(*node));
+            Some(up)
+        };
         Box::pin(async move {
             let mut view = self.node.cluster.view();
             loop {
-                let up = others(&view.borrow_and_update());
+                let up = chosen(&view.borrow_and_update());
                 let asking = std::pin::pin!(async {
                     match &up {
                         Some(up) => self.node.ask_each(up, object, question).await,
@@ -142,7 +149,7 @@ impl Notices {
                 });
                 tokio::select! {
                     biased;
-                    changed = view.wait_for(|view| others(view) != up) => {
+                    changed = view.wait_for(|view| chosen(view) != up) => {
                         changed.map_err(|_| DiskError::Shutdown)?;
                     }
                     answer = waiting_for(Cause::Notice, asking) => return answer,
@@ -278,17 +285,20 @@ impl Node {
         Ok(all)
     }
 
-    async fn answer(&self, object: ObjectId, question: Question) -> FileUse {
+    async fn answer(&self, from: NodeId, object: ObjectId, question: Question) -> FileUse {
         let answerers = self.answerers.lock().clone();
         let mut all = FileUse::default();
         for answerer in answerers {
-            match answerer(object, question) {
+            match answerer(from, object, question) {
                 Some(answering) => all = all.join(answering.await),
                 None => self
                     .answerers
                     .lock()
                     .retain(|other| !Arc::ptr_eq(other, &answerer)),
             }
+        }
+        if all.can_store {
+            all.mappers = NodeSet::of(self.cluster.local());
         }
         all
     }
@@ -349,7 +359,7 @@ impl Receiver for Inbox {
             }) => {
                 let life = from.incarnation;
                 node.clone().serve(from, number, async move {
-                    let answer = node.answer(object, question).await;
+                    let answer = node.answer(from.node, object, question).await;
                     NoticeMessage::Answer {
                         life,
                         number,

@@ -35,7 +35,7 @@ mod uses;
 
 pub use time_slice::SliceTimes;
 
-use crate::api::{Extent, Mode, ObjectId};
+use crate::api::{Extent, Mode, NodeSet, ObjectId};
 use crate::tokens::changes::{Missed, Written};
 use crate::tokens::message::{Asserted, History, Membership, Msg, Structures, region_of};
 use cluster::config::Level;
@@ -181,6 +181,8 @@ struct Entry {
     /// Set while the shell handles `Event::Revoke`: the mode that may stay.
     flushing: Option<Option<Mode>>,
     open_elsewhere: bool,
+    /// The nodes behind `open_elsewhere`, if a master has named them.
+    openers: Option<NodeSet>,
     time_slice: Option<Box<TimeSlice>>,
     /// Whether the master has said that a reader waits for this grant.
     has_reader: bool,
@@ -538,15 +540,27 @@ impl Holder {
     /// Whether another node has had the object open since before this node got the token. `None` if
     /// that is not known yet.
     pub fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
-        let is_doubtful = || {
-            self.membership
-                .master(object)
-                .is_some_and(|(master, _)| self.doubts.contains(&master))
-        };
         match self.objects.get(&object).is_some_and(|e| e.open_elsewhere) {
-            false if !self.doubts.is_empty() && is_doubtful() => None,
+            false if self.may_miss_opens(object) => None,
             known => Some(known),
         }
+    }
+
+    /// Like `open_elsewhere`, but names the other nodes that may have the object open.
+    pub fn openers(&self, object: ObjectId) -> NodeSet {
+        if self.may_miss_opens(object) {
+            return NodeSet::ALL;
+        }
+        match self.objects.get(&object) {
+            Some(entry) if entry.open_elsewhere => entry.openers.unwrap_or(NodeSet::ALL),
+            _ => NodeSet::NONE,
+        }
+    }
+
+    /// Whether an object's master has yet to report the opens of a new member.
+    fn may_miss_opens(&self, object: ObjectId) -> bool {
+        let is_doubted = |(master, _)| self.doubts.contains(&master);
+        !self.doubts.is_empty() && self.membership.master(object).is_some_and(is_doubted)
     }
 
     /// Whether every master knows what each member has open, and has reported that to this node.
@@ -783,6 +797,11 @@ impl Holder {
                 // An operation that was admitted earlier also sees this, if it asks afterwards.
                 if let Some(e) = self.objects.get_mut(&object).filter(|e| e.held.is_some()) {
                     e.open_elsewhere = true;
+                }
+            }
+            Msg::Openers { object, nodes } => {
+                if let Some(e) = self.objects.get_mut(&object) {
+                    e.openers = Some(nodes);
                 }
             }
             Msg::ReaderWaits { object, seq } => {

@@ -12,6 +12,7 @@
 //! - A node that holds an object exclusively learns whether another node has it open. The grant
 //!   says so. A node that was cut off may report its open files only after the grant. The master
 //!   then sends `Opened`. A shared holder learns the same of the opens under an exclusive token.
+//!   From `Level::GUARDS` on, the holder first learns which nodes these are.
 //! - When all members have asserted what they have open, all of them learn that (`OpensKnown`).
 //! - The master does not know what the lessee of a region does with the region's inodes until it
 //!   asks. It presumes that the lessee holds every unknown inode.
@@ -21,7 +22,7 @@
 //! Excludes: delivery (`cluster::link`), the flush before a token is given up (`holder` and the
 //! shell).
 
-use crate::api::{Mode, ObjectId};
+use crate::api::{Mode, NodeSet, ObjectId};
 use crate::tokens::changes::Sleepers;
 use crate::tokens::message::{
     Asserted, History, Membership, Msg, Structures, by_region, region_of,
@@ -154,10 +155,27 @@ impl Entry {
         self.wanted.iter().flat_map(|w| &w.opens).copied()
     }
 
+    /// Tells a node which others have the object open.
+    fn name_openers(&self, object: ObjectId, to: NodeId, level: Level, out: &mut Sends) {
+        if level >= Level::GUARDS {
+            let others = self.opens().filter(|node| *node != to).map(NodeSet::of);
+            let nodes = others.fold(NodeSet::NONE, NodeSet::join);
+            out.push((to, Msg::Openers { object, nodes }));
+        }
+    }
+
+    /// Spares the holders their questions to a node that has closed the object.
+    fn tell_close(&self, object: ObjectId, level: Level, out: &mut Sends) {
+        for (holder, _) in &self.holders.0 {
+            self.name_openers(object, *holder, level, out);
+        }
+    }
+
     /// Notifies each holder for which another node has the object open.
-    fn tell_open(&self, object: ObjectId, out: &mut Sends) {
+    fn tell_open(&self, object: ObjectId, level: Level, out: &mut Sends) {
         for (holder, _) in &self.holders.0 {
             if self.opens().any(|node| node != *holder) {
+                self.name_openers(object, *holder, level, out);
                 out.push((*holder, Msg::Opened { object }));
             }
         }
@@ -337,8 +355,10 @@ impl Master {
             }
             Msg::Open { object, open } => {
                 self.set_open(from, object, open);
-                if open && let Some(e) = self.objects.get(&object) {
-                    e.tell_open(object, out);
+                match self.objects.get(&object) {
+                    Some(e) if open => e.tell_open(object, self.level, out),
+                    Some(e) => e.tell_close(object, self.level, out),
+                    None => {}
                 }
                 self.tidy(object);
             }
@@ -366,6 +386,7 @@ impl Master {
             | Msg::Revoke { .. }
             | Msg::ReassertAll
             | Msg::Opened { .. }
+            | Msg::Openers { .. }
             | Msg::ReaderWaits { .. }
             | Msg::Missed { .. }
             | Msg::OpensKnown
@@ -416,7 +437,7 @@ impl Master {
     /// their grants omitted.
     fn tell_opens(&self, out: &mut Sends) {
         for (object, e) in &self.objects {
-            e.tell_open(*object, out);
+            e.tell_open(*object, self.level, out);
         }
         out.extend(self.membership.up.keys().map(|n| (*n, Msg::OpensKnown)));
     }
@@ -693,6 +714,9 @@ impl Master {
         );
 
         let open_elsewhere = entry.opens().any(|other| other != node);
+        if open_elsewhere {
+            entry.name_openers(object, node, self.level, out);
+        }
         let busy = self.busy(object);
         // The holder keeps this message for the grant that follows it.
         if let Some(missed) = self.sleepers.granted(object, node, mode, seq) {

@@ -8,7 +8,7 @@
 //!
 //! Excludes: byte-range locks (they have their own service), reliable delivery (`cluster::link`).
 
-use crate::api::{Mode, ObjectId};
+use crate::api::{Mode, NodeSet, ObjectId};
 use crate::blocks::packed::Packed;
 use crate::tokens::changes::{Changes, Missed};
 use cluster::link::Weighed;
@@ -219,6 +219,14 @@ pub enum Msg {
         /// The inode and the other structures.
         blocks: Structures,
     },
+    /// Master to holder, before each `Grant` or `Opened` that tells of other opens, and after a
+    /// close. It needs `Level::GUARDS`.
+    Openers {
+        /// The open object.
+        object: ObjectId,
+        /// The other nodes that have it open.
+        nodes: NodeSet,
+    },
 }
 
 /// The newest durable versions of some blocks of an object.
@@ -307,6 +315,7 @@ impl Msg {
             | Msg::Missed { object, .. }
             | Msg::ReaderWaits { object, .. }
             | Msg::Yield { object, .. }
+            | Msg::Openers { object, .. }
             | Msg::Opened { object } => Some(*object),
             Msg::Unreserve { .. }
             | Msg::Reassert { .. }

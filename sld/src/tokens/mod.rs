@@ -281,6 +281,7 @@ impl Tokens {
             | Msg::Revoke { .. }
             | Msg::Forgotten { .. }
             | Msg::Opened { .. }
+            | Msg::Openers { .. }
             | Msg::ReaderWaits { .. }
             | Msg::Missed { .. }
             | Msg::Carried {

@@ -560,6 +560,7 @@ async fn exclusive_holders_know_of_other_openers() {
         let disk = w.disk(1);
         let _t = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
         assert_eq!(disk.open_elsewhere(inode(a)), Some(true));
+        assert_eq!(disk.openers(inode(a)), sld::NodeSet::of(cluster::NodeId(2)));
     }
 
     {

@@ -561,6 +561,14 @@ impl World {
                             .any(|((n, o), g)| self.counts(*n, *o) && before(*n, **g)),
                     );
 
+                    let named = node.tokens.holder.openers(*object);
+                    for ((other, _), _) in &elsewhere {
+                        assert!(
+                            named.has(*other) || !self.counts(*other, *object),
+                            "{id} does not know that {other} has {b} open"
+                        );
+                    }
+
                     match op.kind {
                         Kind::Use => self.write(id, b),
                         Kind::Free if told == Some(false) => {

@@ -6,7 +6,7 @@ use crate::handles::users::Access;
 use crate::helper::Inode;
 use crate::requests::context::Context;
 use fs::Ino;
-use sld::{FileUse, Question, Storer};
+use sld::{FileUse, NodeSet, Question, Storer};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,7 +21,7 @@ const SEARCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Context {
     /// Answers the question of another mount.
-    pub(crate) async fn tell_use(&self, ino: Ino, question: Question) -> FileUse {
+    pub(crate) async fn tell_use(&self, ino: Ino, question: Question, asker: NodeSet) -> FileUse {
         let node = ino.0;
         let users = &self.handles.users;
         let opens_to_store = users.is_opening(node, Access::ReadsAndWrites);
@@ -29,10 +29,10 @@ impl Context {
             runs: users.is_opening(node, Access::Runs) || users.is_running(node),
             writes: self.is_written(node),
             can_store: opens_to_store || self.mappings.may_be_mapped(node),
-            storer: None,
+            ..FileUse::default()
         };
         if found.writes && question == Question::Use {
-            self.followed.add(node);
+            self.followed.add(node, asker);
         }
         if !found.can_store || self.takes_turns_at(ino).await {
             found.can_store = false;
@@ -84,9 +84,10 @@ impl Context {
         };
 
         let likely = self.loss_guard.living_mapper(ino);
+        let file = self.identity.shown(ino).0;
         let search = self.runtime.spawn_blocking(move || {
             let _permit = permit;
-            Thread::are_all_seen() && caller::is_mapped(device, ino, likely).is_ok_and(|is| !is)
+            Thread::are_all_seen() && caller::is_mapped(device, file, likely).is_ok_and(|is| !is)
         });
         if let Ok(Ok(true)) = timeout(SEARCH_WAIT_MAX, search).await {
             self.mappings.set_stores(ino.0, false);

@@ -1,9 +1,9 @@
 //! Lets the mounts that have one file open take account of each other. Each kernel knows only its
 //! own programs.
 //!
-//! A writer opens under the exclusive token. So each token tells whether another node may write,
-//! and a node that works alone asks nobody. Otherwise the mount sends all others a [`Question`].
-//! A separate mount on this node counts as another node.
+//! A writer opens under the exclusive token. So each token tells which other nodes may write, and
+//! the mount sends only these a [`Question`]. A node that works alone asks nobody. A separate
+//! mount on this node counts as another node.
 //!
 //! Invariants:
 //! - A mount asks without the token of the file.
@@ -21,7 +21,7 @@ pub(crate) use sizes::Followed;
 use super::context::Context;
 use cluster::config::Level;
 use fs::{FsError, Ino};
-use sld::{FileUse, Question, Storer};
+use sld::{FileUse, NodeSet, Question, Storer};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,19 +59,14 @@ impl Context {
         self.can_ask() && !(self.shares_mappings)()
     }
 
-    /// Asks the other mounts of this node, and with `everywhere` those of all other nodes.
-    async fn ask(
-        &self,
-        ino: Ino,
-        question: Question,
-        everywhere: bool,
-    ) -> Result<FileUse, FsError> {
+    /// Asks the other mounts of this node, and those of other nodes.
+    async fn ask(&self, ino: Ino, question: Question, nodes: NodeSet) -> Result<FileUse, FsError> {
         let mut all = FileUse::default();
         for sibling in self.siblings.others(self.id) {
-            all = all.join(sibling.answer(ino, question).await);
+            all = all.join(sibling.answer(ino, question, NodeSet::NONE).await);
         }
-        if let Some(notices) = self.notices.as_ref().filter(|_| everywhere) {
-            all = all.join(notices.ask(ino.object(), question).await?);
+        if let Some(notices) = self.notices.as_ref().filter(|_| !nodes.is_empty()) {
+            all = all.join(notices.ask(ino.object(), question, nodes).await?);
         }
         Ok(all)
     }

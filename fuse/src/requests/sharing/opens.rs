@@ -18,7 +18,7 @@ use fuser::{OpenAccMode, OpenFlags};
 use lru::LruCache;
 use parking_lot::Mutex;
 use sld::calls::{Cause, waiting_for};
-use sld::{Mode, ObjectId, Question, Storer, TokenSet};
+use sld::{Mode, NodeSet, ObjectId, Question, Storer, TokenSet};
 use std::num::NonZeroUsize;
 use std::pin::pin;
 use std::time::Duration;
@@ -119,8 +119,11 @@ impl Context {
             let opened = self
                 .open_found(opener.thread, opener.actor, file, flags)
                 .await?;
-            let is_shared = opened.may_be_shared && !self.lacks_writers(file, access);
-            if !is_shared && !self.siblings.has_others() || !self.can_ask() {
+            let mut nodes = opened.openers;
+            if !nodes.is_empty() && self.lacks_writers(file, access) {
+                nodes = NodeSet::NONE;
+            }
+            if nodes.is_empty() && !self.siblings.has_others() || !self.can_ask() {
                 return Ok((
                     opened.attributes,
                     Admission {
@@ -132,7 +135,7 @@ impl Context {
 
             // The boxes keep the futures of all other opens small.
             let unclaimed = self.unclaimed(file);
-            let verdict = Box::pin(self.consult_others(file, access, start, is_shared)).await?;
+            let verdict = Box::pin(self.consult_others(file, access, start, nodes)).await?;
             let storer = match verdict {
                 Verdict::Free { has_fetched, turn } => {
                     let attributes = if has_fetched {
@@ -188,12 +191,12 @@ impl Context {
                 .disk()
                 .acquire(&[(file.object(), Mode::Exclusive)])
                 .await?;
-            let is_shared = self.fs.disk().open_elsewhere(file.object()) != Some(false);
+            let nodes = self.fs.disk().openers(file.object());
             drop(tokens);
-            let others = self.ask(file, Question::Use, is_shared).await?;
+            let others = self.ask(file, Question::Use, nodes).await?;
             if !others.runs {
                 if others.can_store {
-                    self.followed.add(file.0);
+                    self.followed.add(file.0, others.mappers);
                 }
                 return Ok(opening);
             }
@@ -211,13 +214,13 @@ impl Context {
             })
     }
 
-    /// `is_shared`: other nodes may have the file open.
+    /// `nodes`: the others that may have the file open.
     async fn consult_others(
         &self,
         file: Ino,
         access: Access,
         start: Moment,
-        is_shared: bool,
+        nodes: NodeSet,
     ) -> Result<Verdict, FsError> {
         // A mount that has stores itself would wait for a node that may wait for it.
         let may_wait =
@@ -228,8 +231,8 @@ impl Context {
             Question::Fetch
         };
         let asked_at = Instant::now();
-        let others = self.ask(file, first, is_shared).await?;
-        if is_shared && !others.writes {
+        let others = self.ask(file, first, nodes).await?;
+        if !nodes.is_empty() && !others.writes {
             self.without_writers.0.lock().put(file.0, (start, asked_at));
         }
 
@@ -245,11 +248,11 @@ impl Context {
             return Ok(Verdict::free(false));
         }
         if matches!(access, Access::Writes | Access::ReadsAndWrites) {
-            self.followed.add(file.0);
+            self.followed.add(file.0, others.mappers);
         }
         if !may_wait {
             if first != Question::Fetch {
-                self.ask(file, Question::Fetch, is_shared).await?;
+                self.ask(file, Question::Fetch, others.mappers).await?;
             }
             return Ok(Verdict::free(true));
         }
@@ -263,8 +266,10 @@ impl Context {
             .disk()
             .acquire(&[(self.turn_of(file), Mode::Exclusive)])
             .await?;
+        // A later opener may have had its turn first.
+        let nodes = nodes.join(self.followed.nodes(file.0));
         Ok(
-            match self.ask(file, Question::Stores, is_shared).await?.storer {
+            match self.ask(file, Question::Stores, nodes).await?.storer {
                 Some(storer) => Verdict::Mapped(storer),
                 None => Verdict::Free {
                     has_fetched: true,

@@ -17,7 +17,7 @@ use foldhash::HashMap;
 use fs::ops::data::{At, Seek};
 use fs::{FsError, Ino};
 use parking_lot::Mutex;
-use sld::Question;
+use sld::{FileUse, NodeSet, Question};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -27,27 +27,47 @@ use tokio::time::timeout;
 const ADOPTION_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The files that this mount writes, and that another one may have open for reading and writing.
-/// Each has the number of times that this became known.
 #[derive(Debug, Default)]
-pub(crate) struct Followed(Mutex<HashMap<u64, u64>>);
+pub(crate) struct Followed(Mutex<HashMap<u64, Followers>>);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Followers {
+    /// The other mounts of this node count in any case.
+    nodes: NodeSet,
+    /// How often an open has become known.
+    opens: u64,
+}
 
 impl Followed {
-    pub(crate) fn add(&self, node: u64) {
-        *self.0.lock().entry(node).or_default() += 1;
+    pub(crate) fn add(&self, node: u64, others: NodeSet) {
+        let mut files = self.0.lock();
+        let followers = files.entry(node).or_default();
+        followers.nodes = followers.nodes.join(others);
+        followers.opens += 1;
     }
 
     pub(super) fn remove(&self, node: u64) {
         self.0.lock().remove(&node);
     }
 
-    fn count(&self, node: u64) -> Option<u64> {
+    fn get(&self, node: u64) -> Option<Followers> {
         self.0.lock().get(&node).copied()
     }
 
-    /// Does nothing if another open has come since `count`.
-    fn remove_unchanged(&self, node: u64, count: u64) {
+    pub(super) fn nodes(&self, node: u64) -> NodeSet {
+        self.get(node).unwrap_or_default().nodes
+    }
+
+    /// Keeps those of `asked` that still follow. Does nothing if another open has come since.
+    fn narrow(&self, node: u64, asked: Followers, answer: &FileUse) {
         let mut files = self.0.lock();
-        if files.get(&node) == Some(&count) {
+        if files.get(&node) != Some(&asked) {
+            return;
+        }
+        if answer.can_store {
+            let nodes = answer.mappers;
+            files.insert(node, Followers { nodes, ..asked });
+        } else {
             files.remove(&node);
         }
     }
@@ -66,19 +86,21 @@ impl Context {
     }
 
     async fn push(&self, file: Ino, question: Question) {
-        let Some(count) = self.followed.count(file.0).filter(|_| self.can_ask()) else {
+        let Some(asked) = self.followed.get(file.0).filter(|_| self.can_ask()) else {
             return;
         };
         // The box keeps the futures of all other changes small.
-        let others = Box::pin(self.ask(file, question, true)).await;
-        if others.is_ok_and(|others| !others.can_store) || !self.has_writer(file.0) {
-            self.followed.remove_unchanged(file.0, count);
+        let others = Box::pin(self.ask(file, question, asked.nodes)).await;
+        if !self.has_writer(file.0) {
+            self.followed.narrow(file.0, asked, &FileUse::default());
+        } else if let Ok(others) = others {
+            self.followed.narrow(file.0, asked, &others);
         }
     }
 
     /// Call this when a handle that could write has been closed.
     pub(crate) fn unfollow_if_unwritten(&self, node: u64) {
-        if self.followed.count(node).is_some() && !self.is_written(node) {
+        if self.followed.get(node).is_some() && !self.is_written(node) {
             self.followed.remove(node);
         }
     }

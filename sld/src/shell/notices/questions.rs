@@ -1,7 +1,8 @@
-//! The questions that a node asks all others about a file, and their answers.
+//! The questions that a node asks others about a file, and their answers.
 //!
 //! They need `Level::GUARDS`.
 
+use crate::api::NodeSet;
 use serde::{Deserialize, Serialize};
 
 /// The receiving mount takes this step, and then says how its programs use a file.
@@ -29,6 +30,8 @@ pub struct FileUse {
     pub writes: bool,
     /// A program could store into a mapping of it.
     pub can_store: bool,
+    /// The nodes of those programs. `Notices` fills this in.
+    pub mappers: NodeSet,
     /// A program that has stores which it has neither synced nor unmapped.
     pub storer: Option<Storer>,
 }
@@ -52,6 +55,7 @@ impl FileUse {
             runs: self.runs || other.runs,
             writes: self.writes || other.writes,
             can_store: self.can_store || other.can_store,
+            mappers: self.mappers.join(other.mappers),
             storer: self.storer.or(other.storer),
         }
     }

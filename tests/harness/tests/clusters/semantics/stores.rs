@@ -215,3 +215,25 @@ fn synced_turns_are_no_conflict() {
     }
     assert_eq!(fs::read(&paths[1]).expect("a read")[0], 20);
 }
+
+/// The reader has all its tokens, so only a question could wait for the third node.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn opens_ask_no_bystander() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 4,
+        timings: "patient",
+        ..Options::default()
+    });
+    let [near, far] = new_file(&cluster);
+    let _mapping = map(&near);
+    fs::read(&far).expect("a read");
+
+    cluster.verb("pause", &[4]);
+    let reader = std::thread::spawn(move || File::open(far));
+    std::thread::sleep(Duration::from_secs(2));
+    let has_opened = reader.is_finished();
+    cluster.verb("resume", &[4]);
+    assert!(has_opened, "the open waits for a node without the file");
+    reader.join().expect("its result").expect("it opens");
+}
