@@ -152,6 +152,35 @@ def asynchronous_ends():
     assert open("log", "rb").read() == b"two\n" * results.count(4)
 
 
+def asynchronous_overwrites():
+    """An asynchronous write replaces the record that another node has just appended."""
+    write = 1
+    make("log", 0)
+    file = os.open("log", os.O_RDWR)
+    other = os.open(f"{far}/log", os.O_WRONLY | os.O_APPEND)
+    for turn in range(10):
+        os.write(other, b"far\n")
+        # This extends the file, so its thread waits as that of an append would.
+        assert submit_one(file, write, ctypes.create_string_buffer(b"own\nown\n", 8), 8 * turn) == 8
+    assert open(f"{far}/log", "rb").read() == b"own\n" * 20
+
+
+def opposite_resizes():
+    """Two nodes push sizes to each other while their own kernels take none."""
+    make("file", 0)
+    files = [os.open(path, os.O_RDWR) for path in ["file", f"{far}/file"]]
+
+    def resize(file):
+        for turn in range(1, 31):
+            os.ftruncate(file, turn)
+            os.posix_fallocate(file, 0, turn * PAGE + file)
+            os.pwrite(file, b"x", 40 * PAGE + file)
+
+    with ThreadPoolExecutor(2) as both:
+        list(both.map(resize, files))
+    assert os.fstat(files[0]).st_size == os.fstat(files[1]).st_size
+
+
 def read_beside(change, seconds):
     """Two programs on each node read a log again and again. One of them keeps its descriptor."""
     end = time.time() + seconds

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the programs whose results depend on the kernel on two nodes: `programs.sh PULSAR`, as root in an empty directory. `machine.sh`
-# runs it under another kernel. PATH must lead to calls.py, events.py, coherence, fsx2, and tests/programs/sqlite.sh.
+# runs it under another kernel. PATH must lead to calls.py, events.py, inner_mounts.py, coherence, fsx2, and tests/programs/sqlite.sh.
 #
 #   ONLY  a regular expression for the names of the checks to run
 set -euo pipefail
@@ -49,9 +49,10 @@ push_and_repack() {
 }
 
 for name in own_writes write_after_store asynchronous_writes asynchronous_ends lmdb moved_directories removed_files \
-    writers_beside_write_back growing_log truncated_log; do
+    asynchronous_overwrites opposite_resizes writers_beside_write_back growing_log truncated_log; do
     check $name calls.py "${mounts[@]}" $name
 done
+check inner_mounts inner_mounts.py "${mounts[@]}"
 check fsx_alone fsx2 "${mounts[0]}" --ops 1000
 check fsx_shared fsx2 "${mounts[@]}" --seed 2 --ops 500
 check sqlite_journal env ROUNDS=10 sqlite.sh "${mounts[@]}"

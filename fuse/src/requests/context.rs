@@ -11,7 +11,7 @@ use super::names::moved_directories::Displaced;
 use super::names::rename_race::Renames;
 use super::names::vanished::Vanished;
 use super::past::Ahead;
-use super::sharing::{Followed, OnRefusedOpen, SharesMappings, WithoutWriters};
+use super::sharing::{Adoptions, Followed, OnRefusedOpen, SharesMappings, WithoutWriters};
 use super::stops::Stops;
 use super::threads::linger::Linger;
 use super::threads::waits::Waits;
@@ -135,6 +135,7 @@ pub(crate) struct Mount {
     pub(crate) stop_delegations: StopDelegations,
     pub(crate) without_writers: WithoutWriters,
     pub(crate) followed: Followed,
+    pub(crate) adoptions: Adoptions,
     /// The kernel allows shared mappings of files that bypass its page cache
     /// (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,

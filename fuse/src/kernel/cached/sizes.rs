@@ -88,6 +88,18 @@ impl Sizes {
         offset == self.latest || self.replaced.iter().any(is_it)
     }
 
+    /// Whether `was_recent_end` holds for an offset below a size that the kernel has.
+    pub(crate) fn has_recent_end_below(&self, size: u64) -> bool {
+        let counts = |(end, until): &(u64, Instant)| *end < size && until.elapsed() < WRITE_ARRIVES;
+        self.replaced.iter().any(counts)
+    }
+
+    /// No write is left that has found the kernel with less than this size before a time.
+    pub(crate) fn forget_ends(&mut self, size: u64, before: Instant) {
+        self.replaced
+            .retain(|(end, until)| *end >= size || *until > before);
+    }
+
     /// Whether a change with this end may raise the kernel's size.
     pub(crate) fn may_rise_to(&self, end: u64) -> bool {
         end > self.lowest

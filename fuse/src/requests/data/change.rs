@@ -8,7 +8,7 @@ use crate::loss_guard::Source;
 use crate::requests::context::Context;
 use fs::FsError;
 use fs::ops::data::Terms;
-use fuser::{FileHandle, INodeNo};
+use fuser::{FileHandle, INodeNo, OpenFlags};
 
 /// The effect of a change of the data on a file's set-id bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +43,8 @@ pub(crate) struct Change<'a> {
     /// Whether the kernel writes back pages of a mapping.
     pub(crate) is_writeback: bool,
     pub(crate) durability: Durability,
+    /// For a write that bypasses the pages: the flags of its open file.
+    pub(crate) bypass: Option<OpenFlags>,
     /// The write, if the daemon has to purge its pages.
     pub(crate) direct: Option<&'a DirectWrite<'a>>,
 }
@@ -69,6 +71,7 @@ impl<'a> Change<'a> {
             append: None,
             is_writeback: false,
             durability,
+            bypass: None,
             direct: None,
         }
     }
@@ -94,6 +97,7 @@ impl Context {
             append,
             is_writeback,
             durability,
+            bypass,
             direct,
         } = change;
         let (ino, handle) = target;
@@ -136,7 +140,11 @@ impl Context {
                 self.sync(self.ino(ino), Some(handle), data_only).await?;
             }
             if self.cache.sizes(ino.0, |sizes| sizes.raise(reach.end)) == Some(true) {
-                self.push_size(self.ino(ino)).await;
+                let file = self.ino(ino);
+                match bypass {
+                    Some(flags) => self.push_direct_size(file, caller.thread, flags).await,
+                    None => self.push_size(file).await,
+                }
             }
             Ok(value)
         };

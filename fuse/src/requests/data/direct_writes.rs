@@ -50,6 +50,18 @@ impl Purger {
         }
     }
 
+    /// Returns when a write must give up its place among the kernel's background requests.
+    pub(crate) async fn until_place_is_needed(&self, writer: Thread, flags: OpenFlags) {
+        sleep(PATIENCE).await;
+        // With `O_DIRECT`, a synchronous call can use the background too.
+        while flags.0 & nix::libc::O_DIRECT == 0 && writer.writes().await {
+            sleep(PATIENCE).await;
+        }
+        if let Ok(_permit) = self.patient.try_acquire() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     async fn purge(&self, ino: INodeNo, range: Range<u64>) {
         loop {
             let range = range.clone();
@@ -122,19 +134,7 @@ impl<'a> DirectWrite<'a> {
         tokio::select! {
             biased;
             () = self.mount.purger.purge(self.ino, range) => true,
-            () = self.until_place_is_needed() => false,
-        }
-    }
-
-    /// Returns when the write must give up its place among the kernel's background requests.
-    async fn until_place_is_needed(&self) {
-        sleep(PATIENCE).await;
-        // With `O_DIRECT`, a synchronous call can use the background too.
-        while self.flags.0 & nix::libc::O_DIRECT == 0 && self.thread.writes().await {
-            sleep(PATIENCE).await;
-        }
-        if let Ok(_permit) = self.mount.purger.patient.try_acquire() {
-            std::future::pending::<()>().await;
+            () = self.mount.purger.until_place_is_needed(self.thread, self.flags) => false,
         }
     }
 }

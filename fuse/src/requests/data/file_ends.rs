@@ -11,12 +11,14 @@
 //! Excludes: a reader that has found its page, and is preempted until the size has changed. No
 //! request shows it.
 
+use crate::caller::Thread;
 use crate::kernel::cached::Data;
 use crate::kernel::invalidate::{Device, Invalidator};
 use crate::kernel::notifier::Notifier;
 use crate::kernel::quiescer::Quiescer;
 use crate::requests::context::Context;
 use fs::{Attributes, FsError};
+use fuser::OpenFlags;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,8 +29,6 @@ const PAUSE: Duration = Duration::from_millis(1);
 const PATIENCE: Duration = Duration::from_millis(5);
 /// After this time it fails. The kernel repeats a failed read-ahead.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
-/// A write may hold a place among the background requests, for which its purge would wait.
-const WRITE_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The threads of one mount for this.
 #[derive(Debug)]
@@ -70,11 +70,23 @@ impl Context {
 
     /// Call this before the reply to a write that bypasses the pages. The kernel raises its size to
     /// `end`, but drops only the pages that it believes the write to have changed.
-    pub(super) async fn purge_before_write_ends(&self, node: u64, end: u64, has_moved: bool) {
+    pub(super) async fn purge_before_write_ends(
+        &self,
+        node: u64,
+        end: u64,
+        has_moved: bool,
+        writer: Thread,
+        flags: OpenFlags,
+    ) {
         let has_old_pages =
             self.cache.may_have_old_pages(node) || has_moved && self.cache.has_pages(node);
         if has_old_pages && self.cache.sizes(node, |sizes| sizes.may_rise_to(end)) != Some(false) {
-            let _ = Box::pin(timeout(WRITE_WAIT_MAX, self.purge_old_pages(node))).await;
+            // The boxes keep the futures of all other writes small.
+            tokio::select! {
+                biased;
+                () = Box::pin(self.purge_old_pages(node)) => {}
+                () = Box::pin(self.purger.until_place_is_needed(writer, flags)) => {}
+            }
         }
     }
 
@@ -151,6 +163,17 @@ impl Context {
             })
         };
         matches!(self.file_ends.looking.run(look).await, Ok(Ok(true)))
+    }
+
+    /// The size that the kernel has. `None` if it cannot be asked.
+    pub(crate) async fn cached_size(&self, node: u64) -> Option<u64> {
+        let generation = self.cache.generation(node)?;
+        let probe = self.invalidator.probe();
+        let look = move |_: &Device| {
+            let _guest = probe.admit_guest();
+            probe.with_cached_size(node, generation, |size| size())
+        };
+        self.file_ends.looking.run(look).await.ok()?.ok()
     }
 
     /// Makes the kernel ask for a file's size. It adopts that, and then waits for the READ.

@@ -137,6 +137,7 @@ impl Write {
             append: appends.then(|| self.offset.saturating_add(self.length)),
             is_writeback: self.is_writeback(),
             durability: self.durability(),
+            bypass: (self.kind == WriteKind::Direct).then_some(self.open_flags),
             direct,
         }
     }
@@ -243,7 +244,8 @@ impl Context {
             .cache
             .sizes(ino.0, |sizes| sizes.is_asynchronous(handle));
         let is_patient = was_hidden != Some(true);
-        let call = caller.thread.write_call(self.ino(ino), is_patient).await;
+        let number = self.identity.shown(self.ino(ino));
+        let call = caller.thread.write_call(number.0, is_patient).await;
         let call = call.map_err(|_| FsError::Refused)?;
 
         let is_hidden = call == WriteCall::Hidden;
@@ -329,8 +331,15 @@ impl Context {
                 offset.saturating_add(written)
             };
             if write.kind == WriteKind::Direct {
-                self.purge_before_write_ends(ino.0, end, position != offset)
-                    .await;
+                let has_moved = position != offset;
+                self.purge_before_write_ends(
+                    ino.0,
+                    end,
+                    has_moved,
+                    caller.thread,
+                    write.open_flags,
+                )
+                .await;
             }
             Ok((written, Reach { end, zeros: false }))
         });

@@ -7,6 +7,7 @@ use crate::helper::Inode;
 use crate::requests::context::Context;
 use fs::Ino;
 use sld::{FileUse, NodeSet, Question, Storer};
+use std::io;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
@@ -45,7 +46,7 @@ impl Context {
         match question {
             Question::Use => {}
             Question::Pages => self.drop_old_pages(ino).await,
-            Question::Size => self.adopt_size(ino).await,
+            Question::Size { is_blocking } => self.adopt_size(ino, is_blocking).await,
             Question::Fetch => self.fetch_stores(node).await,
             Question::Stores if self.has_stores(node) => {}
             Question::Stores => {
@@ -140,24 +141,24 @@ impl Context {
 
     /// Returns when the file has all that programs have stored into its mappings, or the mount has
     /// reported their loss.
-    async fn fetch_stores(&self, node: u64) {
-        let Some(generation) = self
-            .cache
-            .generation(node)
-            .filter(|_| self.may_have_dirty_pages(node))
-        else {
-            return;
-        };
-
-        let _pass = self.quiescer.enter_unlisted().await;
-        let device = self.invalidator.device_number();
-        if let Err(error) = self
-            .helper
-            .write_back(device, Inode { node, generation })
-            .await
+    pub(super) async fn fetch_stores(&self, node: u64) {
+        if self.may_have_dirty_pages(node)
+            && let Err(error) = self.sync_through_mount(node).await
         {
             tracing::debug!(node, %error, "a purge must fetch the stores into a mapping");
             self.invalidator.launder(vec![node]).await;
         }
+    }
+
+    /// Makes the kernel write back a file's pages. It takes the inode's lock for that.
+    pub(super) async fn sync_through_mount(&self, node: u64) -> io::Result<()> {
+        let Some(generation) = self.cache.generation(node) else {
+            return Ok(());
+        };
+
+        let _pass = self.quiescer.enter_unlisted().await;
+        let device = self.invalidator.device_number();
+        let file = Inode { node, generation };
+        self.helper.write_back(device, file).await
     }
 }

@@ -11,10 +11,12 @@
 //!
 //! Excludes: the databases that take turns (`locks::turns`).
 
+mod adoption;
 mod answers;
 mod opens;
 mod sizes;
 
+pub(crate) use adoption::Adoptions;
 pub(crate) use opens::{Opener, WithoutWriters};
 pub(crate) use sizes::Followed;
 

@@ -7,8 +7,8 @@
 //! Invariant: a change of the size returns only when each kernel that has the file open for reading
 //! and writing has got it. Other readers ask by themselves, so nobody waits for them.
 //!
-//! Excludes: a kernel that takes longer than `ADOPTION_WAIT_MAX`. Its mount answers all the same,
-//! and an asynchronous read there can still end at the old size.
+//! Excludes: how the receiver gives its kernel the size, and the one case in which it cannot do so
+//! in time (`adoption`).
 
 use crate::caller::Thread;
 use crate::kernel::cached::sizes::Sizes;
@@ -16,15 +16,10 @@ use crate::requests::context::Context;
 use foldhash::HashMap;
 use fs::ops::data::{At, Seek};
 use fs::{FsError, Ino};
+use fuser::OpenFlags;
 use parking_lot::Mutex;
 use sld::{FileUse, NodeSet, Question};
 use std::ops::Range;
-use std::time::Duration;
-use tokio::time::timeout;
-
-/// The kernel takes no size while one of its programs sets one, and that program may wait for the
-/// sender in turn. It then gets the size with its own reply.
-const ADOPTION_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The files that this mount writes, and that another one may have open for reading and writing.
 #[derive(Debug, Default)]
@@ -76,7 +71,24 @@ impl Followed {
 impl Context {
     /// Call this without a token, after a change that may have given a file another size.
     pub(crate) async fn push_size(&self, file: Ino) {
-        self.push(file, Question::Size).await;
+        if self.followed.get(file.0).is_some() {
+            let _blocking = self.adoptions.block(file.0);
+            self.push(file, Question::Size { is_blocking: true }).await;
+        }
+    }
+
+    /// Like `push_size`, for a write that bypasses the pages. Its kernel takes sizes meanwhile.
+    pub(crate) async fn push_direct_size(&self, file: Ino, writer: Thread, flags: OpenFlags) {
+        if self.followed.get(file.0).is_none() {
+            return;
+        }
+        // The other mount may wait for a purge of this one, and that for a place.
+        let must_yield = Box::pin(self.purger.until_place_is_needed(writer, flags));
+        tokio::select! {
+            biased;
+            () = self.push(file, Question::Size { is_blocking: false }) => {}
+            () = must_yield => {}
+        }
     }
 
     /// Call this without a token, after a sync. The program may then pass the turn to another node,
@@ -105,21 +117,14 @@ impl Context {
         }
     }
 
-    /// Gives the kernel the size that another mount has pushed.
-    pub(super) async fn adopt_size(&self, file: Ino) {
-        let _ = timeout(ADOPTION_WAIT_MAX, self.invalidator.look(file.0)).await;
-    }
-
     /// Purges the pages that another mount has changed.
     pub(super) async fn drop_old_pages(&self, file: Ino) {
-        let dropped = async {
-            let found = self.fs.attributes(file).await.ok()?;
-            let sent = Self::data(&found)?;
-            let renewed = self.invalidator.renew(file.0, sent, false, true, 0);
-            renewed.await.ok()
-        };
-        if self.cache.may_have_old_pages(file.0) {
-            let _ = timeout(ADOPTION_WAIT_MAX, dropped).await;
+        if self.cache.may_have_old_pages(file.0)
+            && let Ok(found) = self.fs.attributes(file).await
+            && let Some(sent) = Self::data(&found)
+        {
+            // A store into a page that stays is reported as a conflict.
+            let _ = self.invalidator.renew(file.0, sent, false, true, 0).await;
         }
     }
 

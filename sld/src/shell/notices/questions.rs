@@ -16,7 +16,10 @@ pub enum Question {
     /// skips both if it knows of a store already.
     Stores,
     /// It gives its kernel the new size, if a program has the file open for reading and writing.
-    Size,
+    Size {
+        /// The sender's own kernel takes no size until the answer has come.
+        is_blocking: bool,
+    },
     /// It drops the old pages of the file, if a program could store into them.
     Pages,
 }
