@@ -35,7 +35,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use turns::Turns;
-use users::Users;
+use users::{Run, Users};
 
 /// The numbers of handles begin at a new multiple of this after each crash.
 const PER_CRASH: u64 = 1 << 40;
@@ -107,10 +107,14 @@ impl Handles {
             match *fact {
                 Fact::Open { handle, node } => self.add(FileHandle(handle), node),
                 Fact::Owner { handle, owner } => self.locked(FileHandle(handle), LockOwner(owner)),
-                Fact::Runs { node, handle }
-                    if self.mount_state.has(Fact::Open { handle, node }) =>
-                {
-                    self.users.started(node, FileHandle(handle));
+                Fact::Runs {
+                    node,
+                    handle,
+                    version,
+                    process,
+                } if self.mount_state.has(Fact::Open { handle, node }) => {
+                    let run = Run { version, process };
+                    self.users.started(node, FileHandle(handle), run);
                 }
                 // A daemon that does not know this fact has closed the file.
                 Fact::Runs { .. } => self.mount_state.erase(*fact),

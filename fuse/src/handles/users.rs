@@ -20,10 +20,24 @@ pub(crate) enum Access {
     ReadsAndWrites,
 }
 
+/// A program that runs a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Run {
+    /// The version of the data with which it has started.
+    pub(crate) version: u64,
+    pub(crate) process: u32,
+}
+
+impl Run {
+    /// The version for a file that this mount changes. Its kernel allows that only beside a handle
+    /// that runs nothing, such as that of a failed `execve`.
+    pub(crate) const ANY_VERSION: u64 = u64::MAX;
+}
+
 #[derive(Debug)]
 pub(crate) struct Users {
     /// By file and handle.
-    running: Mutex<Mirrored<(u64, u64), ()>>,
+    running: Mutex<Mirrored<(u64, u64), Run>>,
     /// By file and access: the number of opens under way.
     opening: Mutex<HashMap<(u64, Access), usize>>,
 }
@@ -51,7 +65,12 @@ impl Default for Users {
 
 impl Users {
     pub(super) fn new(mount_state: &Arc<MountState>) -> Users {
-        let fact = |(node, handle), ()| Fact::Runs { node, handle };
+        let fact = |(node, handle), Run { version, process }| Fact::Runs {
+            node,
+            handle,
+            version,
+            process,
+        };
         Users {
             running: Mirrored::new(mount_state, fact).into(),
             opening: Mutex::default(),
@@ -71,8 +90,29 @@ impl Users {
         self.opening.lock().contains_key(&(node, access))
     }
 
-    pub(crate) fn started(&self, node: u64, handle: FileHandle) {
-        self.running.lock().insert((node, handle.0), ());
+    pub(crate) fn started(&self, node: u64, handle: FileHandle, run: Run) {
+        self.running.lock().insert((node, handle.0), run);
+    }
+
+    /// Call this before this mount changes a file.
+    pub(crate) fn allow_change(&self, node: u64) {
+        let version = Run::ANY_VERSION;
+        let mut running = self.running.lock();
+        let runs = running.range((node, 0)..=(node, u64::MAX));
+        let runs = Vec::from_iter(runs.map(|(key, run)| (*key, *run)));
+        for (key, run) in runs {
+            running.insert(key, Run { version, ..run });
+        }
+    }
+
+    /// The programs that run a file, and have started before this version of it. Each comes with
+    /// its handle and its process.
+    pub(crate) fn running_before(&self, node: u64, version: u64) -> Vec<(FileHandle, u32)> {
+        let running = self.running.lock();
+        let runs = running.range((node, 0)..=(node, u64::MAX));
+        runs.filter(|(_, run)| run.version < version)
+            .map(|((_, handle), run)| (FileHandle(*handle), run.process))
+            .collect()
     }
 
     pub(super) fn released(&self, node: u64, handle: FileHandle) {

@@ -383,6 +383,22 @@ impl Losses {
         }
     }
 
+    /// The file of a running program has changed. No other program may read it meanwhile, because
+    /// they share their pages. Returns whether that is news.
+    pub(super) fn outdate_program(&mut self, ino: Ino, handle: u64) -> bool {
+        let is_news =
+            self.open.contains_key(&handle) && self.spoiled.get(&(ino, handle)) != Some(&true);
+        if is_news {
+            self.spoiled.insert((ino, handle), true);
+        }
+        is_news
+    }
+
+    /// Whether a program has a handle of a file.
+    pub(crate) fn is_holder(&self, program: Program, ino: Ino) -> bool {
+        self.open.values().any(|held| *held == (ino, program))
+    }
+
     /// The file system has reverted, so the handles that can write fail.
     pub(super) fn abandon_writers(&mut self) {
         self.spoil_handles(|_, handle| handles::is_direct(handle));

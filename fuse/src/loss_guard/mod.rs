@@ -37,7 +37,7 @@ pub(super) use survey::still_open;
 
 use crate::caller::{Actor, Actors, Fate, IsService, Program, Thread, Ticks};
 use crate::kernel::Lifetime;
-use crate::mount_state::{Fact, MountState, WritebackFailure};
+use crate::mount_state::{Fact, MountState, Numbers, WritebackFailure};
 use fs::{Ino, Time};
 use fuser::FileHandle;
 use losses::Losses;
@@ -67,7 +67,7 @@ pub(super) fn inodes(objects: &[ObjectId]) -> impl Iterator<Item = Ino> {
     })
 }
 
-/// The loss guard of one mount. It names a file by its inode, which is also the kernel's number.
+/// The loss guard of one mount. It names a file by its inode, which is also its node.
 #[derive(Debug)]
 pub(crate) struct LossGuard {
     pending: Arc<Mutex<Pending>>,
@@ -76,6 +76,7 @@ pub(crate) struct LossGuard {
     has_spoiled: AtomicBool,
     mappers: Mutex<Mappers>,
     actors: Actors,
+    numbers: Numbers,
     elders: Arc<tokio::sync::Mutex<survey::Elders>>,
     /// How often this daemon has learnt that the node was declared dead.
     deaths: AtomicU64,
@@ -96,6 +97,7 @@ impl LossGuard {
             has_spoiled: AtomicBool::new(false),
             mappers: Mappers::new(mount_state.clone()).into(),
             actors: Actors::new(is_service),
+            numbers: mount_state.numbers().clone(),
             elders: Arc::default(),
             deaths: AtomicU64::new(0),
             wary: AtomicU32::new(0),
@@ -196,6 +198,18 @@ impl LossGuard {
                 losses.lose_lock(handle.0, program);
             }
         });
+    }
+
+    /// See [`Losses::outdate_program`].
+    pub(super) fn outdate_program(&self, ino: Ino, handle: FileHandle) -> bool {
+        self.spoiling(|losses| losses.outdate_program(ino, handle.0))
+    }
+
+    /// The processes that may store into the pages of a file, each with its handle.
+    pub(super) fn mappers_of(&self, ino: Ino) -> Vec<(FileHandle, u32)> {
+        let mappers = self.mappers.lock();
+        let all = mappers.of(ino.0).map(|(mapper, _)| mapper);
+        Vec::from_iter(all.map(|mapper| (FileHandle(mapper.handle), mapper.process)))
     }
 
     /// Makes all handles fail that are open now.

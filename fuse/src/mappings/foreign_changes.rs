@@ -60,6 +60,8 @@ struct File {
     /// The last revocation, until later attributes have shown its effect.
     revoked: Option<Revocations>,
     foreign: Foreign,
+    /// Whether a foreign change has shown since this node was last declared dead.
+    has_missed_change: bool,
     /// The file's [`Fact::Watched`].
     noted: Option<Fact>,
 }
@@ -150,6 +152,7 @@ impl ForeignChanges {
             baseline,
             revoked: Some(self.revocations()),
             foreign: Foreign::Never,
+            has_missed_change: false,
             noted: None,
         });
         file.revoked.is_some()
@@ -188,6 +191,7 @@ impl ForeignChanges {
         if let Some(revoked) = file.revoked {
             if file.baseline.differs_from(found) {
                 file.foreign = Foreign::Recently(version);
+                file.has_missed_change = true;
             }
             if revoked <= before {
                 file.revoked = None;
@@ -208,6 +212,17 @@ impl ForeignChanges {
             self.note(file, found);
         }
         Some(file.foreign)
+    }
+
+    pub(super) fn begin_absence(&self, ino: u64) {
+        if let Some(file) = self.files.lock().get_mut(&ino) {
+            file.has_missed_change = false;
+        }
+    }
+
+    pub(super) fn has_missed_change(&self, ino: u64) -> bool {
+        let files = self.files.lock();
+        files.get(&ino).is_some_and(|file| file.has_missed_change)
     }
 
     /// Ends [`Foreign::Recently`] if the kernel has no older pages. Returns whether it has ended.

@@ -20,6 +20,7 @@ pub(crate) use page_twins::Began;
 use crate::handles;
 use crate::kernel::cached::{Data, KernelCache};
 use crate::mount_state::{Fact, MountState};
+use cluster::Epoch;
 use foldhash::HashMap;
 use foreign_changes::{Baseline, Foreign, ForeignChanges};
 use fs::Attributes;
@@ -50,6 +51,8 @@ pub(crate) struct Mappings {
 struct Mappable {
     /// The handles that allow it, each with the time of its open.
     handles: BTreeMap<u64, Instant>,
+    /// No handle was opened after this epoch.
+    opened_in: Epoch,
     /// The kernel has written a page back, and no program has synced the file since.
     has_stores: bool,
     /// Its stores have exceeded a quota, or have taken the reserve.
@@ -68,10 +71,12 @@ impl Mappings {
         }
     }
 
-    pub(crate) fn opened(&self, node: u64, handle: FileHandle) {
+    pub(crate) fn opened(&self, node: u64, handle: FileHandle, epoch: impl FnOnce() -> Epoch) {
         if handles::reads_and_writes(handle) {
+            let epoch = epoch();
             let mut mappable = self.mappable.lock();
             let file = mappable.entry(node).or_default();
+            file.opened_in = file.opened_in.max(epoch);
             file.handles.insert(handle.0, Instant::now());
         }
     }
@@ -92,6 +97,11 @@ impl Mappings {
         let mappable = self.mappable.lock();
         let mut times = mappable.get(&node)?.handles.values().rev();
         times.find(|opened| **opened <= until).copied()
+    }
+
+    /// See [`sld::FileUse::opened_in`].
+    pub(crate) fn opened_in(&self, node: u64) -> Option<Epoch> {
+        self.mappable.lock().get(&node).map(|file| file.opened_in)
     }
 
     /// Whether a file has stores that programs have neither synced nor unmapped, as far as the
@@ -304,6 +314,16 @@ impl Mappings {
         self.foreign_changes.settle(node, has_pages_before)
     }
 
+    /// This node was declared dead.
+    pub(crate) fn begin_absence(&self, node: u64) {
+        self.foreign_changes.begin_absence(node);
+    }
+
+    /// Whether `compare` has found a foreign change since then.
+    pub(crate) fn has_missed_change(&self, node: u64) -> bool {
+        self.foreign_changes.has_missed_change(node)
+    }
+
     /// See [`fs::ops::data::Terms::is_contested`]. The caller holds the file's token.
     pub(crate) fn is_contested(&self, found: &Attributes, pages: &Payload) -> bool {
         match self.foreign_changes.compare(self.revocations(), found) {
@@ -326,8 +346,8 @@ mod tests {
         let mappings = Mappings::new(Arc::default());
         let writer = handles.open(7, true, nix::libc::O_WRONLY);
         let both = handles.open(7, true, nix::libc::O_RDWR);
-        mappings.opened(7, writer);
-        mappings.opened(7, both);
+        mappings.opened(7, writer, Epoch::default);
+        mappings.opened(7, both, Epoch::default);
         assert!(mappings.may_be_mapped(7) && !mappings.may_be_mapped(8));
 
         mappings.released(7, both);

@@ -16,16 +16,19 @@
 pub(crate) mod handle_bits;
 mod mirrored;
 mod names;
+mod numbers;
 pub(crate) mod slots;
 mod values;
 
 pub(crate) use mirrored::Mirrored;
 pub(crate) use names::CachedName;
+pub(crate) use numbers::Numbers;
 pub use values::WritebackFailure;
 pub(crate) use values::{Concern, Greeting, LastEcho};
 
 use crate::caller::{Program, Ticks};
 use cluster::config::SnapshotPoint;
+use cluster::numbering::Numbering;
 use cluster::{Epoch, FsId, NodeId};
 use foldhash::HashMap;
 use fs::{FileKind, Ino};
@@ -61,7 +64,7 @@ enum Head {
     Signature,
 }
 
-/// Something that is true of a mount. `node` is the kernel's number of an inode.
+/// Something that is true of a mount. `node` is the key of an inode that the kernel has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Fact {
     /// The kernel has begun the session.
@@ -133,6 +136,8 @@ pub(crate) enum Fact {
     HiddenRoot,
     /// The mount shows this snapshot. Its name may belong to another one by now.
     Pinned(SnapshotPoint),
+    /// The kernel has these numbers for the nodes. Without this fact, they are `Plain`.
+    Numbered(Numbering),
     /// Since the time `at`, calls fail instead of waiting for a daemon. `is_stop`: no crash is the
     /// reason. An older daemon serves the mount again without erasing this fact, so it counts only
     /// while the mount state has this `signature`.
@@ -166,8 +171,16 @@ pub(crate) enum Fact {
     Missed { at_s: u64 },
     /// A process makes the echoes of a daemon.
     Echo(LastEcho),
-    /// A program runs the file of a handle.
-    Runs { node: u64, handle: u64 },
+    /// A process runs this version of the file of a handle.
+    Runs {
+        node: u64,
+        handle: u64,
+        version: u64,
+        process: u32,
+    },
+    /// Programs could write to a file while this node was away, after an epoch. The mount has yet
+    /// to find out whether others have overtaken them.
+    Unguarded { node: u64, after: Epoch },
     /// A file has stores into its mappings that no program has synced.
     Stored { node: u64 },
 }
@@ -258,11 +271,13 @@ mod kind {
     pub(super) const FAILED_WRITEBACK: u64 = 37;
     pub(super) const KEPT: u64 = 40;
     pub(super) const ECHO: u64 = 45;
+    pub(super) const NUMBERED: u64 = 47;
     pub(super) const FOLLOWED: u64 = 50;
     pub(super) const UNSWEPT: u64 = 51;
     pub(super) const MISSED: u64 = 52;
     pub(super) const RUNS: u64 = 53;
     pub(super) const STORED: u64 = 54;
+    pub(super) const UNGUARDED: u64 = 60;
 }
 
 /// The position of the writer in the first word of `Fact::Followed`.
@@ -379,6 +394,7 @@ impl Fact {
             } => [kind::MAPPER, node, handle, process.into(), 0],
             Fact::HiddenRoot => [kind::HIDDEN_ROOT, 0, 0, 0, 0],
             Fact::Pinned(number) => [kind::PINNED, number.0.into(), 0, 0, 0],
+            Fact::Numbered(numbering) => [kind::NUMBERED, numbering as u64, 0, 0, 0],
             Fact::Holder { handle, program } => [kind::HOLDER, handle, program.0, 0, 0],
             Fact::LostLock {
                 ino,
@@ -433,7 +449,13 @@ impl Fact {
             }
             Fact::Unswept { since_ns, concern } => [kind::UNSWEPT, since_ns, concern as u64, 0, 0],
             Fact::Missed { at_s } => [kind::MISSED, at_s, 0, 0, 0],
-            Fact::Runs { node, handle } => [kind::RUNS, node, handle, 0, 0],
+            Fact::Runs {
+                node,
+                handle,
+                version,
+                process,
+            } => [kind::RUNS, node, handle, version, u64::from(process)],
+            Fact::Unguarded { node, after } => [kind::UNGUARDED, node, after.0, 0, 0],
             Fact::Stored { node } => [kind::STORED, node, 0, 0, 0],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
             Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
@@ -499,6 +521,7 @@ impl Fact {
             },
             kind::HIDDEN_ROOT => Fact::HiddenRoot,
             kind::PINNED => Fact::Pinned(SnapshotPoint(a as u32)),
+            kind::NUMBERED => Fact::Numbered(*Numbering::ALL.get(a as usize)?),
             kind::HOLDER => Fact::Holder {
                 handle: a,
                 program: Program(b),
@@ -572,7 +595,16 @@ impl Fact {
                 concern: Concern::from_word(b),
             },
             kind::MISSED => Fact::Missed { at_s: a },
-            kind::RUNS => Fact::Runs { node: a, handle: b },
+            kind::RUNS => Fact::Runs {
+                node: a,
+                handle: b,
+                version: c,
+                process: d as u32,
+            },
+            kind::UNGUARDED => Fact::Unguarded {
+                node: a,
+                after: Epoch(b),
+            },
             kind::STORED => Fact::Stored { node: a },
             kind::CLOSED => Fact::Closed { handle: a },
             kind::RECORDED => Fact::Recorded { ino: a },
@@ -618,6 +650,7 @@ pub struct MountState {
     copy: OnceLock<Box<MountState>>,
     /// Whether the kernel's connection has ended.
     has_ended: AtomicBool,
+    numbers: Numbers,
 }
 
 fn head(slots: &Slots, word: Head) -> &AtomicU64 {
@@ -702,6 +735,7 @@ impl MountState {
             .collect();
         Ok(MountState {
             slots: Some(slots),
+            numbers: Numbers::among(facts.keys()),
             facts: facts.into(),
             free: free.into(),
             ..MountState::default()

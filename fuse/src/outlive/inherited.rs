@@ -214,7 +214,8 @@ impl Context {
         }
 
         self.revive_kept(&inherited.facts);
-        self.revive_writers(&inherited.facts);
+        self.revive_writers(&inherited.facts, inherited.epoch);
+        self.restore_unguarded(&inherited.facts);
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
 
@@ -226,6 +227,7 @@ impl Context {
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
             self.loss_guard.declared_dead();
+            self.note_absence(inherited.epoch);
         }
 
         // The handles come first, because the locks advance the mount state's epoch.
@@ -251,9 +253,9 @@ impl Context {
     }
 
     /// Follows the sizes and the foreign changes of the files that are open for writing.
-    fn revive_writers(&self, facts: &[Fact]) {
+    fn revive_writers(&self, facts: &[Fact], epoch: Epoch) {
         for (handle, node) in files(facts) {
-            self.mappings.opened(node, handle);
+            self.mappings.opened(node, handle, || epoch);
             if handles::is_direct(handle) {
                 self.cache.add_writer(node, None);
                 self.followed.add(node, sld::NodeSet::ALL);

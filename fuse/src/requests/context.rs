@@ -11,14 +11,16 @@ use super::names::moved_directories::Displaced;
 use super::names::rename_race::Renames;
 use super::names::vanished::Vanished;
 use super::past::Ahead;
-use super::sharing::{Adoptions, Followed, OnRefusedOpen, SharesMappings, WithoutWriters};
+use super::sharing::{
+    Adoptions, Followed, OnRefusedOpen, SharesMappings, Unguarded, WithoutWriters,
+};
 use super::stops::Stops;
 use super::threads::linger::Linger;
 use super::threads::waits::Waits;
 use super::translate::{self, Identity};
 use super::upcalls::SiblingMounts;
-use crate::caller::Recognition;
 use crate::caller::loss_reports::Reports;
+use crate::caller::{Program, Recognition};
 use crate::event_state::counters::EventCounters;
 use crate::event_state::echoes::Echoes;
 use crate::event_state::last_echo::OldEchoes;
@@ -136,6 +138,7 @@ pub(crate) struct Mount {
     pub(crate) without_writers: WithoutWriters,
     pub(crate) followed: Followed,
     pub(crate) adoptions: Adoptions,
+    pub(crate) unguarded: Unguarded,
     /// The kernel allows shared mappings of files that bypass its page cache
     /// (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,
@@ -195,6 +198,10 @@ impl Context {
         self.loss_guard.make_space(self.fs.disk()).await;
         let generation = contents.then(|| self.cache.generation(ino.0).unwrap_or(0));
         let author = self.loss_guard.admit(source, ino, generation).await?;
+        if self.unguarded.has_files() {
+            let program = author.program().map(|program| Program(program.0));
+            Box::pin(self.judge_before_change(ino, program)).await;
+        }
         if let Some((call, program)) = self.fs.call().zip(author.program()) {
             call.set_program(program);
         }
@@ -251,6 +258,7 @@ impl Context {
         append: Option<u64>,
     ) -> Option<Changing<'_>> {
         let (changing, cached) = self.cache.change(ino, thread, append);
+        self.handles.users.allow_change(ino);
         if cached {
             self.forget_attributes(ino);
         }

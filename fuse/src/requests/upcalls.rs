@@ -44,6 +44,8 @@ pub(crate) trait MountUpcalls: Send + Sync {
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// Answers the question of another mount. `asker` has its node, unless that is this one.
     fn answer(&self, ino: Ino, question: Question, asker: NodeSet) -> BoxFuture<'_, FileUse>;
+    /// The other nodes have declared this one dead. `reset` follows.
+    fn was_absent(&self);
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
     /// A node has died, and may have changed the files whose tokens are not here.
@@ -189,10 +191,15 @@ impl MountUpcalls for Context {
         Box::pin(self.tell_use(ino, question, asker))
     }
 
+    fn was_absent(&self) {
+        self.note_absence(self.mount_state.epoch());
+    }
+
     fn reset(&self) {
         // All attributes have expired with the node's lease. Invalidating them now would make the
         // kernel drop replies to requests that have waited for the cluster.
         self.revoke_all(false);
+        self.judge_open_files();
         // This node got no notices of new owners while it was cut off, so it checks all open
         // inodes.
         if let Some(notices) = self.notices.clone() {

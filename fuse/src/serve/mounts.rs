@@ -18,6 +18,7 @@ use crate::requests::data::direct_writes::Purger;
 use crate::requests::data::file_ends::FileEnds;
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::locks::limit::LockLimit;
+use crate::requests::sharing::Unguarded;
 use crate::requests::translate::Identity;
 use crate::requests::upcalls::{MountList, MountUpcalls, SiblingMounts};
 use fs::{FileSystem, Ino, MountId};
@@ -83,6 +84,8 @@ impl Mounts {
             stop_delegations: options.stop_delegations,
             without_writers: Default::default(),
             followed: Default::default(),
+            adoptions: Default::default(),
+            unguarded: Unguarded::new(&options.mount_state),
             background: Default::default(),
             trials: Default::default(),
             event_counters: Arc::default(),

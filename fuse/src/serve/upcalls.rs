@@ -25,6 +25,7 @@ impl Upcalls for Mounts {
         for loss_guard in &self.loss_guards() {
             loss_guard.declared_dead();
         }
+        self.each(|mount| mount.was_absent());
         self.each(|mount| mount.reset());
     }
 

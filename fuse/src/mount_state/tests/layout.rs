@@ -60,7 +60,22 @@ fn samples() -> Vec<(&'static str, Fact)> {
         ("open", Fact::Open { handle, node }),
         ("owner", Fact::Owner { handle, owner }),
         ("owes", Fact::Owes { handle }),
-        ("runs", Fact::Runs { node, handle }),
+        (
+            "runs",
+            Fact::Runs {
+                node,
+                handle,
+                version: 7,
+                process: 9,
+            },
+        ),
+        (
+            "unguarded",
+            Fact::Unguarded {
+                node,
+                after: Epoch(7),
+            },
+        ),
         ("stored", Fact::Stored { node }),
         ("failed", Fact::Failed { handle }),
         ("holder", Fact::Holder { handle, program }),
@@ -212,6 +227,8 @@ fn samples() -> Vec<(&'static str, Fact)> {
         ),
         ("hidden root", Fact::HiddenRoot),
         ("pinned", Fact::Pinned(SnapshotPoint(0xb7))),
+        ("mixed numbers", Fact::Numbered(Numbering::Mixed)),
+        ("portable numbers", Fact::Numbered(Numbering::Portable)),
     ]
 }
 

@@ -169,9 +169,10 @@ impl Context {
         // The earlier pages have no twins, and `mmap` keeps them if the handle uses the cache.
         let needs_twins = self.writes_pages(flags) && !self.mappings.may_be_mapped(node);
         let handle = self.handles.open(node, writes, flags.0);
-        self.mappings.opened(node, handle);
+        self.mappings
+            .opened(node, handle, || self.fs.disk().epoch());
         if flags.0 & FOR_EXEC != 0 {
-            self.handles.users.started(node, handle);
+            self.note_run(attributes, handle, actor.process);
         }
         self.loss_guard.opened(attributes.ino, handle, actor);
         if writes {

@@ -126,11 +126,13 @@ impl Context {
         let mut attempts = ShortRead::default();
         loop {
             let data = self.read_data(ino, handle, offset, size, size).await?;
-            if self.loss_guard.is_spoiled(ino.0, handle) {
+            let version = data.version();
+            if self.outdates_programs(self.ino(ino), version)
+                || self.loss_guard.is_spoiled(ino.0, handle)
+            {
                 return Err(FsError::Refused);
             }
 
-            let version = data.version();
             self.cache.record_pages(start, ino.0, thread.0, version);
             let read = Data {
                 version,

@@ -40,6 +40,7 @@ impl Context {
             return found;
         }
 
+        found.opened_in = self.mappings.opened_in(node);
         if matches!(question, Question::Use | Question::Stores) && self.has_stores(node) {
             self.forget_unmapped_stores(ino).await;
         }
@@ -74,7 +75,7 @@ impl Context {
     }
 
     /// The kernel reports no `munmap`, and another program may keep a descriptor for ever.
-    async fn forget_unmapped_stores(&self, ino: Ino) {
+    pub(super) async fn forget_unmapped_stores(&self, ino: Ino) {
         // A search can wait for a process that waits for a mount, and must not pile threads up.
         static SEARCHES: Semaphore = Semaphore::const_new(4);
         let Some(device) = self.invalidator.device_number() else {
@@ -106,7 +107,7 @@ impl Context {
 
     /// Whether a file is the shared memory of a database whose turn this mount has. No other node
     /// uses its contents meanwhile.
-    async fn takes_turns_at(&self, ino: Ino) -> bool {
+    pub(super) async fn takes_turns_at(&self, ino: Ino) -> bool {
         for library in Library::ALL {
             if self.handles.turns.is_held(ino.0, library)
                 && library.owns(&self.fs, ino).await == Ok(true)

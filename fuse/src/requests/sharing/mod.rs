@@ -11,11 +11,13 @@
 //!
 //! Excludes: the databases that take turns (`locks::turns`).
 
+mod absences;
 mod adoption;
 mod answers;
 mod opens;
 mod sizes;
 
+pub(crate) use absences::Unguarded;
 pub(crate) use adoption::Adoptions;
 pub(crate) use opens::{Opener, WithoutWriters};
 pub(crate) use sizes::Followed;

@@ -116,6 +116,7 @@ impl Context {
         loop {
             let _opening = self.handles.users.begin_open(file.0, access);
             let start = self.cache.begin();
+            let epoch = self.fs.disk().epoch();
             let opened = self
                 .open_found(opener.thread, opener.actor, file, flags)
                 .await?;
@@ -143,6 +144,11 @@ impl Context {
                     } else {
                         opened.attributes
                     };
+                    // A node that has returned meanwhile has got no question, and may have missed
+                    // this open in its own.
+                    if self.fs.disk().epoch() != epoch {
+                        continue;
+                    }
                     unclaimed.claim();
                     return Ok((
                         attributes,
@@ -245,7 +251,8 @@ impl Context {
             return Ok(Verdict::TextBusy);
         }
         if !others.can_store {
-            return Ok(Verdict::free(false));
+            // A writer may have ended just now, and a program must know its version.
+            return Ok(Verdict::free(access == Access::Runs));
         }
         if matches!(access, Access::Writes | Access::ReadsAndWrites) {
             self.followed.add(file.0, others.mappers);

@@ -3,6 +3,7 @@
 //! They need `Level::GUARDS`.
 
 use crate::api::NodeSet;
+use cluster::Epoch;
 use serde::{Deserialize, Serialize};
 
 /// The receiving mount takes this step, and then says how its programs use a file.
@@ -35,6 +36,8 @@ pub struct FileUse {
     pub can_store: bool,
     /// The nodes of those programs. `Notices` fills this in.
     pub mappers: NodeSet,
+    /// The epoch of the last open that has allowed such stores, while one of them lasts.
+    pub opened_in: Option<Epoch>,
     /// A program that has stores which it has neither synced nor unmapped.
     pub storer: Option<Storer>,
 }
@@ -59,6 +62,7 @@ impl FileUse {
             writes: self.writes || other.writes,
             can_store: self.can_store || other.can_store,
             mappers: self.mappers.join(other.mappers),
+            opened_in: self.opened_in.max(other.opened_in),
             storer: self.storer.or(other.storer),
         }
     }

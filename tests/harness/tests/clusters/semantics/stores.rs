@@ -11,9 +11,10 @@ use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 const PAGE: usize = 4096;
@@ -236,4 +237,120 @@ fn opens_ask_no_bystander() {
     cluster.verb("resume", &[4]);
     assert!(has_opened, "the open waits for a node without the file");
     reader.join().expect("its result").expect("it opens");
+}
+
+/// A program with a session of its own that maps a file, and runs lines of Python.
+struct Mapper(Child);
+
+impl Mapper {
+    fn start(path: &Path) -> Mapper {
+        const PROGRAM: &str = "
+import mmap, os, sys
+os.setsid(); file = os.open(sys.argv[1], os.O_RDWR); page = mmap.mmap(file, 0)
+for line in sys.stdin:
+    try: exec(line); print('done', flush=True)
+    except OSError as error: print(error.errno, flush=True)";
+        let mut python = Command::new("python3");
+        python.args(["-c", PROGRAM]).arg(path);
+        python.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut mapper = Mapper(python.spawn().expect("Python"));
+        assert_eq!(mapper.run("page[0]"), "done");
+        mapper
+    }
+
+    /// Returns `done`, the number of an error, or nothing if the program has ended.
+    fn run(&mut self, line: &str) -> String {
+        writeln!(self.0.stdin.as_mut().expect("a pipe"), "{line}").expect("it runs");
+        let mut answer = String::new();
+        let mut output = BufReader::new(self.0.stdout.as_mut().expect("a pipe"));
+        output.read_line(&mut answer).expect("an answer");
+        answer.trim().to_owned()
+    }
+
+    /// Checks that the program is reported, can change nothing, and ends at its next store.
+    fn assert_stopped(&mut self, cluster: &RealCluster) {
+        let name = format!("process {}", self.0.id());
+        soon("the loss names the program", || {
+            pulsar(cluster, 3, &["losses"]).contains(&name)
+        });
+        let change = "os.mkdir(sys.argv[1] + '.new')";
+        assert_eq!(self.run(change), libc::EIO.to_string());
+        soon("the mapping fails", || self.run("page[9] = 9").is_empty());
+        assert_eq!(self.0.wait().expect("it ends").signal(), Some(libc::SIGBUS));
+    }
+}
+
+impl Drop for Mapper {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+    }
+}
+
+/// Lets the second node's programs overtake those of the first, which is away meanwhile.
+fn overtake(cluster: &RealCluster, leave: impl Fn(), come_back: impl Fn()) {
+    let names = ["held", "changed", "hidden", "read", "synced", "shared"];
+    let path = |node, name| cluster.mount(node).join(name);
+    for name in names {
+        write_synced(&path(1, name), &[0; PAGE]);
+    }
+    let mut partner = Mapper::start(&path(2, "shared"));
+    let [held, changed, hidden, read, synced, shared] = &mut names.map(|name| {
+        let mut mapper = Mapper::start(&path(1, name));
+        if name != "hidden" {
+            assert_eq!(mapper.run("page[0] = 1"), "done");
+            // This fetches the store, so the first node has nothing unwritten to lose.
+            assert_eq!(fs::read(path(3, name)).expect("a read")[0], 1);
+        }
+        mapper
+    });
+    assert_eq!(synced.run("page.flush()"), "done");
+    assert_eq!(hidden.run("page[0] = 1"), "done");
+    // The mount notes each epoch within this time.
+    std::thread::sleep(Duration::from_secs(1));
+
+    leave();
+    let mut rivals = ["held", "hidden", "synced"].map(|name| Mapper::start(&path(2, name)));
+    assert_eq!(
+        Mapper::start(&path(2, "changed")).run("page[1] = 2; page.flush()"),
+        "done"
+    );
+    assert_eq!(partner.run("page[1] = 2; page.flush()"), "done");
+    assert_eq!(fs::read(path(2, "read")).expect("a read")[0], 1);
+    come_back();
+
+    for overtaken in [held, changed, hidden] {
+        overtaken.assert_stopped(cluster);
+    }
+    let innocents = [read, synced, shared].into_iter().chain(&mut rivals);
+    for (at, innocent) in (2..).zip(innocents) {
+        assert_eq!(
+            innocent.run(&format!("page[{at}] = 3; page.flush()")),
+            "done"
+        );
+    }
+}
+
+/// semantics.md: "Their programs get `EIO` or `SIGBUS`, and `pulsar losses` names them."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_crash_lets_nobody_share_stores() {
+    let Some(cluster) = crate::mounts::handover::cluster() else {
+        return;
+    };
+    overtake(
+        &cluster,
+        || cluster.verb("crash", &[1]),
+        || cluster.start(&[1]),
+    );
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_pause_lets_nobody_share_stores() {
+    let cluster = RealCluster::up(&Options::default());
+    overtake(
+        &cluster,
+        || cluster.verb("pause", &[1]),
+        || cluster.verb("resume", &[1]),
+    );
 }
