@@ -53,5 +53,6 @@ pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{EndedMount, HeldRequests, InheritedMount, OldTables};
 pub use requests::context::{EnableFlags, OnLoss, StopDelegations};
 pub use requests::hidden_root::HiddenRoot;
-pub use requests::sharing::{OnRefusedOpen, RefusedOpen, SharesMappings};
+pub use requests::sharing::{OnRefusal, Refusal, RefusedOpen, SharesMappings};
+pub use requests::tripwire::{OnSyncTrouble, SyncTrouble};
 pub use serve::{Delay, MountHandle, ServeOptions, Server, serve};

@@ -263,6 +263,7 @@ impl Payload {
 pub struct FileData {
     parts: Vec<Bytes>,
     len: u64,
+    hole_bytes: u64,
     version: u64,
 }
 
@@ -272,6 +273,7 @@ impl FileData {
         FileData {
             parts: Vec::new(),
             len: 0,
+            hole_bytes: 0,
             version,
         }
     }
@@ -285,6 +287,7 @@ impl FileData {
     }
 
     pub(crate) fn push_zeros(&mut self, mut len: u64) {
+        self.hole_bytes += len;
         while len > 0 {
             let take = len.min(BLOCK_SIZE as u64);
             self.push(ZEROS.slice(..take as usize));
@@ -300,6 +303,11 @@ impl FileData {
     /// Whether there are no bytes.
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// How many of the bytes no block has stored.
+    pub fn hole_bytes(&self) -> u64 {
+        self.hole_bytes
     }
 
     /// The version of the file's data.

@@ -118,6 +118,11 @@ impl State {
             .fold(0, i64::max)
     }
 
+    /// Whether this node's shares cover a demand now. That refuses nothing.
+    pub(crate) fn has_shares_for(&self, demand: &Demand) -> bool {
+        self.cover(demand).is_ok_and(|changes| changes.is_some())
+    }
+
     pub(crate) fn has_refused(&self, who: Who) -> bool {
         self.refused
             .get(&who)

@@ -57,6 +57,10 @@ struct Mappable {
     has_stores: bool,
     /// Its stores have exceeded a quota, or have taken the reserve.
     is_overdrawn: bool,
+    /// The mount has refused a page fault for that reason.
+    has_refused_fault: bool,
+    /// See [`Mappings::hole_bytes`].
+    hole_bytes: u32,
 }
 
 // The files that programs can map.
@@ -138,9 +142,40 @@ impl Mappings {
         }
     }
 
+    /// Returns true only for a file's first refused page fault.
+    pub(crate) fn refuse_fault(&self, node: u64) -> bool {
+        let mut mappable = self.mappable.lock();
+        let file = mappable.get_mut(&node);
+        file.is_some_and(|file| !std::mem::replace(&mut file.has_refused_fault, true))
+    }
+
+    /// About how much space a file's unwritten stores may need: the holes that the kernel has got,
+    /// without those that it has written back.
+    pub(crate) fn hole_bytes(&self, node: u64) -> u32 {
+        let mappable = self.mappable.lock();
+        mappable.get(&node).map_or(0, |file| file.hole_bytes)
+    }
+
+    pub(crate) fn add_holes(&self, node: u64, bytes: u32) {
+        if let Some(file) = self.mappable.lock().get_mut(&node) {
+            file.hole_bytes = file.hole_bytes.saturating_add(bytes);
+        }
+    }
+
+    pub(crate) fn remove_holes(&self, node: u64, bytes: u32) {
+        if let Some(file) = self.mappable.lock().get_mut(&node) {
+            file.hole_bytes = file.hole_bytes.saturating_sub(bytes);
+        }
+    }
+
     /// Whether programs may write to a file through a mapping.
     pub(crate) fn may_be_mapped(&self, node: u64) -> bool {
         self.mappable.lock().contains_key(&node)
+    }
+
+    /// All such files.
+    pub(crate) fn mappable_files(&self) -> Vec<u64> {
+        self.mappable.lock().keys().copied().collect()
     }
 
     /// Drops all records of a file, if programs can no longer map it for writing.
@@ -230,6 +265,7 @@ impl Mappings {
     ) {
         if self.may_be_mapped(node) {
             self.twins.written(began, node, offset, length, pages);
+            self.remove_holes(node, length as u32);
         }
     }
 

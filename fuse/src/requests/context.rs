@@ -6,18 +6,18 @@
 use super::attributes::owner_notices::OwnerNotices;
 use super::data::direct_writes::Purger;
 use super::data::file_ends::FileEnds;
+use super::locks::directories::Directories;
 use super::locks::limit::LockLimit;
 use super::names::moved_directories::Displaced;
 use super::names::rename_race::Renames;
 use super::names::vanished::Vanished;
 use super::past::Ahead;
-use super::sharing::{
-    Adoptions, Followed, OnRefusedOpen, SharesMappings, Unguarded, WithoutWriters,
-};
+use super::sharing::{Adoptions, Followed, OnRefusal, SharesMappings, Unguarded, WithoutWriters};
 use super::stops::Stops;
 use super::threads::linger::Linger;
 use super::threads::waits::Waits;
 use super::translate::{self, Identity};
+use super::tripwire::Tripwires;
 use super::upcalls::SiblingMounts;
 use crate::caller::loss_reports::Reports;
 use crate::caller::{Program, Recognition};
@@ -89,6 +89,8 @@ pub(crate) struct Mount {
     pub(crate) purger: Purger,
     pub(crate) file_ends: FileEnds,
     pub(crate) helper: Helper,
+    pub(crate) tripwires: Tripwires,
+    pub(crate) directories: Directories,
     pub(crate) background: Background,
     pub(crate) trials: Trials,
     pub(crate) linger: Linger,
@@ -133,7 +135,7 @@ pub(crate) struct Mount {
     pub(crate) loss_guard: Arc<LossGuard>,
     pub(crate) mappings: Mappings,
     pub(crate) shares_mappings: SharesMappings,
-    pub(crate) on_refused_open: OnRefusedOpen,
+    pub(crate) on_refusal: OnRefusal,
     pub(crate) stop_delegations: StopDelegations,
     pub(crate) without_writers: WithoutWriters,
     pub(crate) followed: Followed,

@@ -17,6 +17,7 @@ use crate::requests::context::{Context, Mount, OnLoss};
 use crate::requests::data::direct_writes::Purger;
 use crate::requests::data::file_ends::FileEnds;
 use crate::requests::hidden_root::HiddenRoot;
+use crate::requests::locks::directories::Directories;
 use crate::requests::locks::limit::LockLimit;
 use crate::requests::sharing::Unguarded;
 use crate::requests::translate::Identity;
@@ -54,6 +55,7 @@ impl Mounts {
     ) -> io::Result<Arc<Context>> {
         let old_echoes = OldEchoes::find(&options.mount_state)?;
         let loss_guard = self.add_loss_guard(&options);
+        let tripwires = options.tripwires(fuse);
         let cache = Arc::new(KernelCache::new(options.mount_state.clone()));
         let quiescer = Arc::<Quiescer>::default();
         let identity = Identity::new(
@@ -78,9 +80,11 @@ impl Mounts {
             notifier: Notifier::new(&invalidator, quiescer.clone()),
             purger: Purger::new(&invalidator, quiescer.clone()),
             file_ends: FileEnds::new(&invalidator, &quiescer),
-            helper: Helper::new(invalidator.device()),
+            helper: Helper::new(invalidator.device(), &options.mount_state),
+            tripwires,
+            directories: Directories::new(options.mount_state.id().unwrap_or(0)),
             shares_mappings: options.shares_mappings,
-            on_refused_open: options.on_refused_open,
+            on_refusal: options.on_refusal,
             stop_delegations: options.stop_delegations,
             without_writers: Default::default(),
             followed: Default::default(),

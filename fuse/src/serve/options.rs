@@ -2,14 +2,17 @@
 
 use crate::caller::IsService;
 use crate::kernel::Lifetime;
+use crate::mount;
 use crate::mount_state::MountState;
 use crate::outlive::EndedMount;
 use crate::requests::context::{EnableFlags, StopDelegations};
 use crate::requests::hidden_root::HiddenRoot;
-use crate::requests::sharing::{OnRefusedOpen, SharesMappings};
+use crate::requests::sharing::{OnRefusal, SharesMappings};
+use crate::requests::tripwire::{OnSyncTrouble, Tripwires};
 use cluster::config::SnapshotPoint;
 use fs::AccessTimes;
 use sld::{Locks, Notices};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -63,10 +66,23 @@ pub struct ServeOptions {
     pub is_service: IsService,
     /// Whether several nodes may store into the mappings of one file at the same time.
     pub shares_mappings: SharesMappings,
-    /// The mount calls this if an open has failed because they may not.
-    pub on_refused_open: OnRefusedOpen,
+    /// The mount calls this to explain why a program gets `EBUSY` or `SIGBUS`.
+    pub on_refusal: OnRefusal,
     /// The mount calls this before the kernel's NFS server gets a file.
     pub stop_delegations: StopDelegations,
+    /// With this callback, `sync` and `syncfs` wait even if the kernel sends no SYNCFS. The program
+    /// must then run [`helper_program`](crate::helper_program) under that one's name.
+    pub on_sync_trouble: Option<OnSyncTrouble>,
+}
+
+impl ServeOptions {
+    pub(super) fn tripwires(&self, fuse: &OwnedFd) -> Tripwires {
+        let can_change = !self.is_read_only && self.pinned.is_none();
+        let gets_syncfs = mount::loop_device(fuse).is_some();
+        let on_trouble = self.on_sync_trouble.clone();
+        let are_needed = can_change && !gets_syncfs && on_trouble.is_some();
+        Tripwires::new(are_needed, on_trouble.unwrap_or_else(|| Arc::new(drop)))
+    }
 }
 
 impl Default for ServeOptions {
@@ -90,8 +106,9 @@ impl Default for ServeOptions {
             enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
             is_service: Arc::new(|_| false),
             shares_mappings: Arc::new(|| false),
-            on_refused_open: Arc::new(drop),
+            on_refusal: Arc::new(drop),
             stop_delegations: Arc::new(|| true),
+            on_sync_trouble: None,
         }
     }
 }

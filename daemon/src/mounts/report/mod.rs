@@ -5,7 +5,7 @@ mod broken;
 pub(crate) mod delegations;
 pub(crate) mod events;
 pub(crate) mod hidden;
-pub(crate) mod refused_opens;
+pub(crate) mod refusals;
 pub(crate) mod twice;
 mod volume_paths;
 pub(super) mod writable;

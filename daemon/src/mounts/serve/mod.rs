@@ -6,7 +6,7 @@ mod users;
 
 use super::keep::fd_keeper::FdKeeper;
 use super::keep::{crash, stop};
-use super::report::{delegations, refused_opens};
+use super::report::{delegations, refusals, sync_troubles};
 use super::restore::uncovered::Unmounted;
 use super::{Mounts, Remembered, Source, table};
 use cluster::config::{Level, SnapshotPoint, Work};
@@ -158,6 +158,10 @@ impl Mounts {
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
         session.mount_state.note_file_system(fs_id, opened.root());
         let continues = session.predecessor.is_some();
+        let beginning = self.node.begin_mount(fs_id).await?;
+        if !continues {
+            session.mount_state.note_numbering(beginning.numbering);
+        }
         let snapshot_hold = self.hold_pinned(fs_id, pinned, continues).await;
 
         let mut serve = self.serve_options(fs_id, dir, &options, &session, pinned)?;
@@ -211,6 +215,7 @@ impl Mounts {
 
         let id = self.add(mounted, handle.clone());
         holds.insert(id, hold);
+        drop(beginning);
         drop(delay);
         drop(holds);
 
@@ -274,7 +279,8 @@ impl Mounts {
             enable_flags: self.enable_flags(),
             is_service: Arc::new(move |group| supervisors.fence(group)),
             shares_mappings: Arc::new(move || view.borrow().config.shared_mappings.contains(&fs)),
-            on_refused_open: refused_opens::reporter(&self.node, fs),
+            on_refusal: refusals::reporter(&self.node, fs),
+            on_sync_trouble: Some(sync_troubles::reporter(&self.node, dir)),
             stop_delegations: delegations::stopper(&self.node),
             ..ServeOptions::default()
         })
@@ -299,6 +305,18 @@ impl Mounts {
                         .is_ok()
             })
         })
+    }
+
+    /// The directories on which a file system or one of its snapshots is mounted, or will be again.
+    /// `None` until the daemon knows the mounts of its predecessor.
+    pub(crate) fn mount_points_of(&self, fs: &str) -> Option<Vec<String>> {
+        self.forget_unmounted();
+        let state = self.state.lock();
+        let served = state.served().into_iter().map(|(mounted, _)| mounted);
+        let all = served.chain(&state.missing);
+        let own = all.filter(|mounted| mounted.source().fs == fs);
+        let dirs = own.map(|mounted| mounted.dir.display().to_string());
+        state.has_restored.then(|| dirs.collect())
     }
 
     /// Counts a mount as served. Returns its number.

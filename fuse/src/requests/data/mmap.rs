@@ -6,15 +6,25 @@ use crate::caller::Thread;
 use crate::handles;
 use crate::mappings::{Began, Revocations};
 use crate::requests::context::{Context, STUCK_POLL_INTERVAL};
+use crate::requests::sharing::Refusal;
 use fs::ops::data::FileData;
 use fs::{Attributes, Ino};
 use fuser::{FileHandle, INodeNo};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The mount compares a file's holes with its quotas once the kernel has got so many bytes of them.
+const HOLE_BYTES_MIN: u32 = 1 << 20;
+/// The fetch of stores needs the inode's lock, whose holder may wait for the page of a READ.
+const FETCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A READ that fills the kernel's pages, from its arrival to its reply.
 pub(super) struct PageFill {
     node: u64,
     size: u32,
     began: Began,
+    /// Whether stores into its holes count against a quota.
+    is_limited: bool,
 }
 
 impl Context {
@@ -29,7 +39,13 @@ impl Context {
         offset: u64,
         size: u32,
     ) -> bool {
-        if !handles::reads_and_writes(handle) || !self.mappings.is_overdrawn(ino.0) {
+        if !handles::reads_and_writes(handle) {
+            return false;
+        }
+        if self.mappings.hole_bytes(ino.0) >= HOLE_BYTES_MIN {
+            Box::pin(self.charge_stores(ino)).await;
+        }
+        if !self.mappings.is_overdrawn(ino.0) {
             return false;
         }
 
@@ -38,10 +54,32 @@ impl Context {
             let bytes = offset..offset.saturating_add(size.into());
             // After a failed read-ahead, the kernel asks for the one page that its caller needs.
             let is_read_ahead = u64::from(size) > linux::page_bytes();
-            self.fs.lacks_space_for(self.ino(ino), bytes).await == Ok(true)
-                && (is_read_ahead || thread.faults().await)
+            if self.fs.lacks_space_for(self.ino(ino), bytes).await != Ok(true) {
+                return false;
+            }
+
+            let is_fault = !is_read_ahead && thread.faults().await;
+            if is_fault && self.mappings.refuse_fault(ino.0) {
+                let process = thread.process().ok().flatten().unwrap_or(thread);
+                (self.on_refusal)(Refusal::Fault {
+                    ino: self.ino(ino),
+                    pid: process.0,
+                    name: process.program(),
+                });
+            }
+            is_read_ahead || is_fault
         })
         .await
+    }
+
+    /// Fetches a file's stores if they may have reached a quota. The kernel would keep dozens of
+    /// megabytes to itself, and the program would exceed the quota by as much.
+    async fn charge_stores(&self, ino: INodeNo) {
+        let bytes = self.mappings.hole_bytes(ino.0);
+        if self.fs.has_share_for(self.ino(ino), bytes).await == Ok(false) {
+            let _ = timeout(FETCH_WAIT_MAX, self.fetch_stores(ino.0)).await;
+            self.mappings.remove_holes(ino.0, bytes);
+        }
     }
 
     /// Call this before the file system reads `size` bytes for the kernel's pages.
@@ -63,13 +101,29 @@ impl Context {
             // The box keeps the futures of all other reads small.
             let watching = Box::pin(self.watch_pages(ino));
             self.background.read(size, watching).await;
+            // No request announces a store.
+            self.await_tripwire().await;
         }
-        PageFill { node, size, began }
+        PageFill {
+            node,
+            size,
+            began,
+            is_limited: handles::reads_and_writes(handle) && self.fs.has_quotas(),
+        }
     }
 
     /// Records the pages that the kernel is about to get.
     pub(super) fn finish_page_fill(&self, fill: PageFill, offset: u64, data: &FileData) {
-        let PageFill { node, size, began } = fill;
+        let PageFill {
+            node,
+            size,
+            began,
+            is_limited,
+        } = fill;
+        if is_limited {
+            self.mappings.add_holes(node, data.hole_bytes() as u32);
+        }
+
         let size = u64::from(size);
         if data.len() < size {
             // The kernel takes a short read for the end of the file.

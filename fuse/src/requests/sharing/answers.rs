@@ -45,7 +45,7 @@ impl Context {
             self.forget_unmapped_stores(ino).await;
         }
         match question {
-            Question::Use => {}
+            Question::Use | Question::Yield => {}
             Question::Pages => self.drop_old_pages(ino).await,
             Question::Size { is_blocking } => self.adopt_size(ino, is_blocking).await,
             Question::Fetch => self.fetch_stores(node).await,
@@ -142,7 +142,7 @@ impl Context {
 
     /// Returns when the file has all that programs have stored into its mappings, or the mount has
     /// reported their loss.
-    pub(super) async fn fetch_stores(&self, node: u64) {
+    pub(crate) async fn fetch_stores(&self, node: u64) {
         if self.may_have_dirty_pages(node)
             && let Err(error) = self.sync_through_mount(node).await
         {

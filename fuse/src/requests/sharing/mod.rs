@@ -32,8 +32,24 @@ use std::time::Duration;
 /// Returns whether the file system has the setting `mappings=shared`.
 pub type SharesMappings = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Tells the administrator of an open that waits long, and again if it fails. Must return at once.
-pub type OnRefusedOpen = Arc<dyn Fn(RefusedOpen) + Send + Sync>;
+/// Tells the administrator of a refusal. Must return at once.
+pub type OnRefusal = Arc<dyn Fn(Refusal) + Send + Sync>;
+
+/// A refusal whose reason its program cannot tell.
+#[derive(Clone, Debug)]
+pub enum Refusal {
+    /// It comes when an open has waited long, and again if that fails.
+    Open(RefusedOpen),
+    /// A program gets `SIGBUS`, because the stores into a file have used up its space.
+    Fault {
+        /// The file.
+        ino: Ino,
+        /// The process.
+        pid: u32,
+        /// Its name, as the program itself has chosen it.
+        name: Option<String>,
+    },
+}
 
 /// An open that has waited in vain for the stores of another node.
 #[derive(Clone, Debug)]
@@ -54,7 +70,7 @@ pub struct RefusedOpen {
 
 impl Context {
     /// Whether all nodes answer questions.
-    fn can_ask(&self) -> bool {
+    pub(crate) fn can_ask(&self) -> bool {
         self.notices.is_some() && self.fs.disk().level() >= Level::GUARDS
     }
 
@@ -64,7 +80,7 @@ impl Context {
     }
 
     /// Asks the other mounts of this node, and those of other nodes.
-    async fn ask(&self, ino: Ino, question: Question, nodes: NodeSet) -> Result<FileUse, FsError> {
+    pub(crate) async fn ask(&self, ino: Ino, question: Question, nodes: NodeSet) -> Result<FileUse, FsError> {
         let mut all = FileUse::default();
         for sibling in self.siblings.others(self.id) {
             all = all.join(sibling.answer(ino, question, NodeSet::NONE).await);

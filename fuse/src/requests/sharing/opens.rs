@@ -5,7 +5,7 @@
 //! - An open for reading and writing waits while they have stores that they have neither synced nor
 //!   unmapped. Such programs share memory, which two machines cannot do.
 
-use super::RefusedOpen;
+use super::{Refusal, RefusedOpen};
 use crate::caller::{Actor, Thread};
 use crate::handles::users::{Access, Opening};
 use crate::kernel::cached::Moment;
@@ -309,14 +309,14 @@ impl Context {
         has_failed: bool,
     ) {
         let pid = opener.actor.process;
-        (self.on_refused_open)(RefusedOpen {
+        (self.on_refusal)(Refusal::Open(RefusedOpen {
             ino,
             pid,
             name: Thread(pid).program(),
             waited,
             has_failed,
             storer,
-        });
+        }));
     }
 
     /// Pauses before the next question.

@@ -2,7 +2,7 @@
 //! the fate of stores into them. The tests need root and /dev/fuse. `ci` runs them.
 
 use crate::backups::quotas::{account, fill};
-use crate::common::{mount_separately, pulsar, soon, write_synced};
+use crate::common::{mount_separately, pulsar, soon, wait_events, write_synced};
 use crate::failures::blocking::pause_at_once;
 use harness::LATE;
 use harness::baddisk::BadDisk;
@@ -1073,6 +1073,70 @@ pages[48 << 20] = 1";
     let result = fs::read(cluster.mount(2).join("limited/result")).expect("a read");
     assert!(result[0] == b'y' && result[1..4 << 20].iter().all(|byte| *byte == b'x'));
     assert!(lost_stores(&cluster).is_empty());
+}
+
+/// The first node's path of a new directory, which gets a quota of 4 MiB after a command has run in
+/// it.
+fn limited_directory(cluster: &RealCluster, command: &str) -> PathBuf {
+    let limited = cluster.mount(1).join("limited");
+    fs::create_dir(&limited).expect("a directory");
+    sh(&limited, command);
+    let dir = limited.display().to_string();
+    pulsar(cluster, 1, &["quota", "set", &dir, "--size", "4M"]);
+    account(cluster, 1, &limited);
+    limited
+}
+
+/// semantics.md: "A program that fills a file gets a few MiB beyond it."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn mapped_writers_stop_near_their_quota() {
+    const JOB: &str = "
+import mmap, os, sys
+file = os.open(sys.argv[1], os.O_RDWR); os.ftruncate(file, 256 << 20); pages = mmap.mmap(file, 0)
+for at in range(0, len(pages), 4096): pages[at] = 1";
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
+    let result = limited_directory(&cluster, ": >result").join("result");
+
+    let ended = Command::new("python3")
+        .args(["-c", JOB])
+        .arg(&result)
+        .status();
+    assert_eq!(ended.expect("it runs").signal(), Some(libc::SIGBUS));
+    let found = fs::read(cluster.mount(2).join("limited/result")).expect("a read");
+    let stored = found.chunks(PAGE).filter(|page| page[0] == 1).count() * PAGE;
+    println!("the job has stored {} KiB", stored >> 10);
+    assert!((3 << 20..=10 << 20).contains(&stored), "{stored} bytes");
+
+    let events = wait_events(&cluster, "sigbus");
+    assert!(
+        events.len() == 1 && events[0].contains("dev:/limited/result"),
+        "{events:?}"
+    );
+    assert!(events[0].contains("(python3)"), "{events:?}");
+    assert!(lost_stores(&cluster).is_empty());
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn stores_beyond_the_overdraft_are_reported() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        disk_size: "2G",
+        ..Options::default()
+    });
+    let limited = limited_directory(&cluster, "fallocate -l 1040M large; : >result");
+
+    assert_eq!(
+        store_into_holes(&limited.join("result")),
+        Some(libc::EDQUOT)
+    );
+    soon("the loss has its cause", || {
+        lost_stores(&cluster) == ["over_quota /limited/result"]
+    });
 }
 
 #[test]

@@ -1,8 +1,9 @@
-//! Tells of an open that has waited in vain for the stores of another node. The program itself only
-//! gets `EBUSY`.
+//! Tells of an open that has waited in vain for the stores of another node, and of a page fault
+//! without space. The programs themselves only get `EBUSY` and `SIGBUS`.
 
 use cluster::FsId;
-use fuse::{OnRefusedOpen, RefusedOpen};
+use fs::Ino;
+use fuse::{OnRefusal, Refusal, RefusedOpen};
 use node::Node;
 use node::report::events::Kind;
 use node::report::names::show_name;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 /// The callback for the mounts of a file system.
-pub(crate) fn reporter(node: &Arc<Node>, fs: FsId) -> OnRefusedOpen {
+pub(crate) fn reporter(node: &Arc<Node>, fs: FsId) -> OnRefusal {
     let node = Arc::downgrade(node);
     let runtime = Handle::current();
     Arc::new(move |refused| {
@@ -28,20 +29,37 @@ fn program(pid: u32, name: Option<String>) -> String {
 }
 
 /// Other users see an event only up to its first path. So the programs follow the file.
-async fn tell(node: Arc<Node>, fs: FsId, refused: RefusedOpen) {
+async fn tell(node: Arc<Node>, fs: FsId, refusal: Refusal) {
     let config = node.config();
     let Some(fs) = config.filesystems.get(&fs).map(|fs| &fs.name) else {
         return;
     };
+    match refusal {
+        Refusal::Open(refused) => tell_open(&node, fs, refused).await,
+        Refusal::Fault { ino, pid, name } => {
+            let text = format!(
+                "a program gets SIGBUS, because its mapped file has used up a quota or the free \
+                 space: in {fs}:/{}, {} has touched a hole; its earlier stores are kept, even \
+                 beyond the quota; free some space or raise the quota, and run it again",
+                path_of(&node, fs, ino).await,
+                program(pid, name),
+            );
+            node.events().add(Kind::Mount, true, text);
+        }
+    }
+}
+
+async fn path_of(node: &Node, fs: &str, ino: Ino) -> String {
     let path = match node.filesystem(fs).await {
-        Ok((_, opened)) => opened.path_of(refused.ino).await.ok().flatten(),
+        Ok((_, opened)) => opened.path_of(ino).await.ok().flatten(),
         Err(_) => None,
     };
-    let file = path.map_or_else(
-        || format!("(inode {})", refused.ino),
-        |path| show_name(&path),
-    );
+    path.map_or_else(|| format!("(inode {ino})"), |path| show_name(&path))
+}
 
+async fn tell_open(node: &Node, fs: &str, refused: RefusedOpen) {
+    let file = path_of(node, fs, refused.ino).await;
+    let config = node.config();
     let RefusedOpen { storer, .. } = refused;
     let place = config
         .nodes
