@@ -6,8 +6,10 @@
 pub mod arguments;
 pub mod bind_flags;
 pub mod dead_mount;
+pub mod file_handle;
 pub mod files;
 pub mod fstab;
+pub mod held_locks;
 pub mod look;
 pub mod mounts;
 pub mod names;

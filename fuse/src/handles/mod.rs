@@ -21,10 +21,10 @@ pub(crate) mod turns;
 pub(crate) mod users;
 
 pub(crate) use crate::mount_state::handle_bits::{
-    is_direct, is_synchronous, is_unnoticed, number, reads, reads_and_writes,
+    is_direct, is_lockable_directory, is_synchronous, is_unnoticed, number, reads, reads_and_writes,
 };
 
-use crate::mount_state::handle_bits::{BITS, DIRECT, MAPPABLE, SYNCHRONOUS, UNNOTICED};
+use crate::mount_state::handle_bits::{BITS, DIRECT, LOCKABLE_DIRECTORY, MAPPABLE, SYNCHRONOUS, UNNOTICED};
 use crate::mount_state::{Fact, MountState};
 use foldhash::{HashMap, HashSet};
 use fuser::{FileHandle, LockOwner};
@@ -148,7 +148,14 @@ impl Handles {
         handle
     }
 
-    fn add(&self, handle: FileHandle, ino: u64) {
+    /// The handle for a directory that a program could lock, with these lowest bits. It counts as
+    /// open only after [`Handles::add`].
+    pub(crate) fn number_directory(&self, bits: u64) -> FileHandle {
+        let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;
+        FileHandle(LOCKABLE_DIRECTORY | number << BITS | bits)
+    }
+
+    pub(crate) fn add(&self, handle: FileHandle, ino: u64) {
         self.files.lock().insert(handle.0, ino);
         self.mount_state.note(Fact::Open {
             handle: handle.0,
@@ -237,6 +244,17 @@ impl Handles {
             }
         }
         all
+    }
+
+    /// The locks of the owners that took one through a handle of a file.
+    pub(crate) fn locks_of(&self, ino: u64, handle: FileHandle) -> Vec<Claim> {
+        let owners = self.owners.lock().get(&handle.0).cloned();
+        let noted = self.noted_locks.lock();
+        let mut claims = Vec::new();
+        for owner in owners.into_iter().flatten() {
+            claims.extend(noted.get(&(ino, owner)).into_iter().flatten());
+        }
+        claims
     }
 
     /// Records that an owner took a lock through a handle.

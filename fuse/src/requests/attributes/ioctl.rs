@@ -1,4 +1,4 @@
-//! Answers `ioctl`: an inode's generation, and the flags of `chattr`.
+//! Answers `ioctl`: an inode's generation, the flags of `chattr`, and the locks of an open file.
 //!
 //! The kernel forwards the flags, but does not enforce them. The operations do that, on every node
 //! (`ops::Flags`).
@@ -13,6 +13,9 @@ use crate::requests::upcalls::MountUpcalls;
 use fs::ops::Flags;
 use fs::{FsError, Ino, Result, meters};
 use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, ReplyIoctl, Request};
+use linux::held_locks::{self, HeldLock};
+use sld::Claim;
+use sld::locks::{LockKind, LockSpace};
 use std::sync::atomic::Ordering;
 
 /// The two layouts of the flags (include/uapi/linux/fs.h). Both begin with the flags in 32 bits.
@@ -77,6 +80,14 @@ impl Command {
     }
 }
 
+fn held_lock(claim: &Claim) -> HeldLock {
+    match (claim.target.space, claim.kind) {
+        (LockSpace::Flock, LockKind::Read) => HeldLock::SharedFlock,
+        (LockSpace::Flock, LockKind::Write) => HeldLock::ExclusiveFlock,
+        _ => HeldLock::Range,
+    }
+}
+
 impl Fuse {
     pub(crate) fn ioctl(
         &self,
@@ -92,6 +103,12 @@ impl Fuse {
         if self.context.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
+        if command == held_locks::COMMAND {
+            let claims = self.context.handles.locks_of(ino.0, handle);
+            let held = claims.iter().map(held_lock).max();
+            return reply.ioctl(0, &[held.map_or(0, |lock| lock as u8)]);
+        }
+
         match Command::parse(command, data) {
             Ok(Command::Generation) if self.context.is_past(ino) => {
                 reply.ioctl(0, &(handle.0 as u32).to_ne_bytes())

@@ -3,6 +3,7 @@
 //! CRIU refuses a file whose size has changed. But the program would have seen that growth without
 //! a failure too.
 
+use cluster::numbering::Numbering;
 use linux::Device;
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
@@ -49,9 +50,12 @@ pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
     let inputs: Vec<Input> = postcard::from_bytes(&list).map_err(cluster::undecodable)?;
     let mut image = fs::read(images.join(FILES))?;
     for Input { path, inode, size } in &inputs {
+        // The file system may have switched its inode numbers since the checkpoint.
+        let numbers = [*inode, Numbering::Portable.number(*inode)];
+        let is_same = |now: &fs::Metadata| numbers.contains(&now.ino());
         match fs::metadata(path) {
-            Ok(now) if now.ino() == *inode && now.len() >= *size => hide_size(&mut image, path),
-            Ok(now) if now.ino() != *inode && is_on_pulsar(&now) => {
+            Ok(now) if is_same(&now) && now.len() >= *size => hide_size(&mut image, path),
+            Ok(now) if !is_same(&now) && is_on_pulsar(&now) => {
                 return Err(io::Error::other(format!(
                     "another file has replaced its input {path:?}"
                 )));

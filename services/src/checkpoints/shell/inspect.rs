@@ -2,6 +2,7 @@
 
 use super::inputs::Input;
 use super::job::borrow_fd;
+use linux::held_locks::{self, HeldLock};
 use linux::look::{self, IfKnown};
 use linux::procfs::{self, Stat};
 use nix::fcntl::{Flock, FlockArg};
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::IpAddr;
-use std::os::fd::RawFd;
+use std::os::fd::{AsFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -130,21 +131,16 @@ impl Bounds<'_> {
 
     /// Inspects the process `first` with its children. `criu` is the only other child of the shim.
     pub(crate) fn inspect(&self, first: i32, criu: Option<i32>) -> io::Result<Findings> {
-        self.walk(first, criu, lock_on)
+        self.walk(first, criu, true)
     }
 
     /// Looks for obstacles while the program runs. This leaves out locks, because the probe would
     /// take them for a moment.
     pub(super) fn search(&self, first: i32) -> io::Result<()> {
-        self.walk(first, None, |_| None).map(drop)
+        self.walk(first, None, false).map(drop)
     }
 
-    fn walk(
-        &self,
-        first: i32,
-        criu: Option<i32>,
-        lock_on: fn(&Path) -> Option<Held>,
-    ) -> io::Result<Findings> {
+    fn walk(&self, first: i32, criu: Option<i32>, with_locks: bool) -> io::Result<Findings> {
         let all = processes()?;
         if let Some((name, _)) = all
             .iter()
@@ -174,22 +170,29 @@ impl Bounds<'_> {
                     continue;
                 };
 
-                if !self.has(&path) {
+                let is_inside = self.has(&path);
+                if !is_inside {
                     self.inspect_outside(pid, fd, &entry.path(), &path, &mut found)?;
-                    continue;
                 }
-                if !seen.insert(path.clone()) {
+                if !with_locks || is_inside && !seen.insert(path.clone()) {
                     continue;
                 }
 
-                match lock_on(&entry.path()) {
-                    Some(Held::Range) => {
+                let held = if is_inside {
+                    lock_on(&entry.path())
+                } else {
+                    own_lock_on(pid, fd, &entry.path())?
+                };
+                match held {
+                    // Only its own process could take it again.
+                    Some(HeldLock::Range) => {
                         return refuse(format!("it has a lock of fcntl on {path:?}"));
                     }
                     Some(_) if own.len() > 1 => {
                         return refuse(format!("it has several processes, and a lock on {path:?}"));
                     }
-                    Some(Held::Flock { is_exclusive }) => {
+                    Some(held) => {
+                        let is_exclusive = held == HeldLock::ExclusiveFlock;
                         found.locks.push(Lock { fd, is_exclusive });
                     }
                     None => {}
@@ -305,16 +308,18 @@ impl Bounds<'_> {
     }
 }
 
-/// A lock on a file.
-enum Held {
-    Flock {
-        is_exclusive: bool,
-    },
-    /// A lock of `fcntl`. Only its own process could take it again.
-    Range,
+/// The lock that a descriptor has on a file of the cluster. Outside the program's directory, other
+/// programs may have locks too, and a probe would disturb them.
+fn own_lock_on(pid: i32, fd: RawFd, link: &Path) -> io::Result<Option<HeldLock>> {
+    let is_file = fs::metadata(link).is_ok_and(|file| file.is_file());
+    if !is_file || statfs(link)?.filesystem_type() != FUSE_SUPER_MAGIC {
+        return Ok(None);
+    }
+    held_locks::of(borrow_fd(pid, fd)?.as_fd())
 }
 
-fn lock_on(link: &Path) -> Option<Held> {
+/// Any program's lock on a file.
+fn lock_on(link: &Path) -> Option<HeldLock> {
     let open = || {
         fs::metadata(link)
             .ok()
@@ -323,7 +328,7 @@ fn lock_on(link: &Path) -> Option<Held> {
     };
     let whole = rustix::process::Flock::from(rustix::process::FlockType::WriteLock);
     if let Ok(Some(_)) = rustix::process::fcntl_getlk(open()?, &whole) {
-        return Some(Held::Range);
+        return Some(HeldLock::Range);
     }
 
     let is_refused = |mode| {
@@ -331,7 +336,11 @@ fn lock_on(link: &Path) -> Option<Held> {
             matches!(Flock::lock(file, mode), Err((_, nix::Error::EWOULDBLOCK)))
         })
     };
-    is_refused(FlockArg::LockExclusiveNonblock).then(|| Held::Flock {
-        is_exclusive: is_refused(FlockArg::LockSharedNonblock),
-    })
+    if !is_refused(FlockArg::LockExclusiveNonblock) {
+        None
+    } else if is_refused(FlockArg::LockSharedNonblock) {
+        Some(HeldLock::ExclusiveFlock)
+    } else {
+        Some(HeldLock::SharedFlock)
+    }
 }

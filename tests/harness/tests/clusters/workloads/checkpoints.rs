@@ -582,3 +582,44 @@ fn checkpoints_drop_no_fcntl_lock() {
     assert!(said.contains("it has a lock of fcntl on"), "{said}");
     assert!(service(&cluster, 2, "job")["checkpoint_at"].is_null());
 }
+
+/// The locks of other programs on these files are no obstacle.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn checkpoints_drop_no_lock_on_inputs() {
+    if !has_criu() {
+        return;
+    }
+
+    let cluster = with_network();
+    sh(
+        cluster.dir(),
+        "mkdir n1/ranged n1/job; echo | tee n1/input >n1/flag",
+    );
+    let mount = cluster.mount(1).display().to_string();
+    let add_with = |name: &str, lock: &str| {
+        let program = format!(
+            "import fcntl, time; data = open('{mount}/input'); flag = open('{mount}/flag'); \
+             {lock}; time.sleep(999)"
+        );
+        let options = format!("{name} --dir {mount}/{name} --keep 1s");
+        add(&cluster, &options, "/usr/bin/python3", &program)
+    };
+
+    let said = add_with("ranged", "fcntl.lockf(data, fcntl.LOCK_SH)");
+    assert!(said.contains("it has a lock of fcntl on"), "{said}");
+    let said = add_with("job", "fcntl.flock(flag, fcntl.LOCK_EX)");
+    assert!(!said.contains("lock"), "{said}");
+    soon("the job has a checkpoint", || {
+        !service(&cluster, 2, "job")["checkpoint_at"].is_null()
+    });
+
+    let (owner, term) = owner_after(&cluster, 1, "job", 0);
+    let survivor = owner % 3 + 1;
+    cluster.kill(&[owner]);
+    owner_after(&cluster, survivor, "job", term);
+    let probe = "flock -n flag echo free || echo held";
+    soon("the job has its lock again", || {
+        sh(&cluster.mount(survivor), probe).trim() == "held"
+    });
+}
