@@ -87,7 +87,7 @@ impl BlockNo {
     }
 
     /// Packs the address into one number, with the mirror in the high half. Disks store this form,
-    /// and programs see it as the inode number. Never 0 or 1, since the first mirror is 1.
+    /// and it names an inode within Pulsar. Never 0 or 1, since the first mirror is 1.
     pub const fn pack(self) -> u64 {
         ((self.mirror.0 as u64) << 32) | self.index as u64
     }

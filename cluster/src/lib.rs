@@ -20,6 +20,7 @@ pub mod ids;
 pub mod link;
 pub mod member_list;
 pub mod node;
+pub mod numbering;
 pub mod planner;
 pub mod prng;
 pub mod shell;

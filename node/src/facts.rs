@@ -99,6 +99,10 @@ impl Node {
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
             Question::Programs(_) => crate::questions::ProgramsReply::default().seal(),
             Question::Users(_) => crate::questions::UsersReply::default().seal(),
+            Question::Unmounted((fs, revision)) => {
+                let mount_points = self.mount_gate.promise(&self.config(), fs, revision);
+                crate::questions::UnmountedReply { mount_points }.seal()
+            }
             Question::Alerts(_) => crate::questions::AlertsReply::default().seal(),
             Question::Probe(_) => ProbeReply::default().seal(),
             Question::SnapshotPoint(_) => SnapshotReply::default().seal(),

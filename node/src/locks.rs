@@ -27,7 +27,7 @@ impl Node {
 
         Some(Lock {
             fs: self.fs_name_of(Ino(inode))?,
-            inode,
+            inode: config.inode_number(inode),
             path: None,
             node: node_name(config, self.cluster.local()),
             pid: lock.pid,
@@ -121,6 +121,7 @@ impl Node {
 
     async fn locked_path(&self, lock: &Lock) -> Option<String> {
         let (_, fs) = self.filesystem(&lock.fs).await.ok()?;
-        Some(show_path(&fs.path_of(Ino(lock.inode)).await.ok()??))
+        let ino = fs.inode_with(lock.inode);
+        Some(show_path(&fs.path_of(ino).await.ok()??))
     }
 }

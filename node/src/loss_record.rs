@@ -404,6 +404,12 @@ impl Node {
             );
         }
 
+        // The records have the keys of the inodes, which outlast a switch of the numbers.
+        let config = self.config();
+        for file in report.items.iter_mut().flat_map(|loss| &mut loss.files) {
+            file.inode = config.inode_number(file.inode);
+        }
+
         report.items.sort();
         let lost_blocks = self.all_lost_blocks().await;
         report.damaged = self.damaged_files(lost_blocks.runs()).await;

@@ -119,7 +119,8 @@ fn end_stores(node: &Node, time_ms: u64) {
 
     let fs = loss.fs.unwrap_or_default();
     for file in loss.files {
-        let place = file.path.unwrap_or_else(|| format!("inode {}", file.inode));
+        let number = node.config().inode_number(file.inode);
+        let place = file.path.unwrap_or_else(|| format!("inode {number}"));
         let text = format!("{fs}: {place} was removed or replaced, so the report of its loss ends");
         node.events().add(Kind::Daemon, false, text);
     }
@@ -314,8 +315,12 @@ pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut pa
                 None
             });
         if paths.len() < NAMED_MAX {
+            let shown = LostFile {
+                inode: fs.number_of(Ino(file.inode)),
+                ..file.clone()
+            };
             node.events()
-                .add(Kind::Lost, true, named(name, file, path.as_deref()));
+                .add(Kind::Lost, true, named(name, &shown, path.as_deref()));
         }
         paths.push(path.as_deref().map(show_path));
     }

@@ -15,7 +15,7 @@ use crate::report::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
 use crate::report::users::FileUser;
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
-use cluster::{DiskId, FsId, MirrorId, NodeId, VecSet};
+use cluster::{DiskId, FsId, MirrorId, NodeId, Revision, VecSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -81,6 +81,7 @@ replies! {
     ProbeReply(about: Vec<DiskId>) => Probe(about),
     TimersReply((): ()) => Timers,
     UsersReply(about: UsersQuestion) => Users(about),
+    UnmountedReply(about: (FsId, Revision)) => Unmounted(about),
 }
 
 /// A question to a daemon.
@@ -136,6 +137,15 @@ pub(crate) enum Question {
     Timers,
     /// List this node's programs that lock, write or run some files. It needs [`Level::GUARDS`].
     Users(UsersQuestion),
+    /// List this node's mounts of a file system. If there is none, begin none in this revision. It
+    /// needs [`Level::GUARDS`].
+    Unmounted((FsId, Revision)),
+}
+
+/// The directories on which a node has a file system mounted; `None` if it cannot tell now.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UnmountedReply {
+    pub mount_points: Option<Vec<String>>,
 }
 
 /// The files that a restore would change.

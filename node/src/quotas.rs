@@ -40,7 +40,7 @@ async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     Ok(match subject {
         Subject::Root => Some(Who::Project(0)),
         Subject::Directory(dir) => fs
-            .project_at(Ino(dir))
+            .project_at(fs.inode_with(dir))
             .await
             .context(|| "cannot use the directory".into())?
             .map(Who::Project),
@@ -81,7 +81,7 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
                 .filter(|dir| dir.generation == project.generation)?;
             let path = fs.path_of(project.dir).await.ok()??;
             (
-                Subject::Directory(project.dir.0),
+                Subject::Directory(fs.number_of(project.dir)),
                 Some(format!("/{}", String::from_utf8_lossy(&path))),
             )
         }
@@ -156,7 +156,7 @@ async fn make_project(
     progress: Progress<'_>,
 ) -> Outcome<Who> {
     let _lock = begin_projects(id, fs, progress).await?;
-    if let Some(who) = who_is(fs, Subject::Directory(dir.0)).await? {
+    if let Some(who) = who_is(fs, Subject::Directory(fs.number_of(dir))).await? {
         return Ok(who);
     }
     let tenants = CurrentTenants { node, fs: id };
@@ -348,10 +348,11 @@ impl Node {
         if let Subject::Directory(dir) = subject
             && fs.has_quotas()
             && self.config().level >= Level::TENANCIES
-            && fs.has_no_names(Ino(dir)).await == Ok(true)
+            && fs.has_no_names(fs.inode_with(dir)).await == Ok(true)
             && fs.lost_limits().await.is_ok_and(|lost| lost.is_empty())
         {
-            let project = make_project(self, id, fs, Ino(dir), Purpose::Ordinary, progress).await?;
+            let dir = fs.inode_with(dir);
+            let project = make_project(self, id, fs, dir, Purpose::Ordinary, progress).await?;
             return Ok(Some(project));
         }
         Ok(None)
@@ -377,7 +378,7 @@ impl Node {
         self.complete_accounts(id, fs, progress).await?;
         let who = match (who_is(fs, subject).await?, subject) {
             (None, Subject::Directory(dir)) => {
-                make_project(self, id, fs, Ino(dir), Purpose::Upkeep, progress).await?
+                make_project(self, id, fs, fs.inode_with(dir), Purpose::Upkeep, progress).await?
             }
             (who, _) => who.unwrap_or(Who::Project(0)),
         };
@@ -403,7 +404,8 @@ impl Node {
         self.delete_counts(id).await?;
         let task_lock = begin_projects(id, fs, progress).await?;
         if let Subject::Directory(dir) = subject {
-            self.require_unneeded_border(id, fs, Ino(dir)).await?;
+            self.require_unneeded_border(id, fs, fs.inode_with(dir))
+                .await?;
         }
         let tenants = CurrentTenants { node: self, fs: id };
         fs.dissolve_project(project, &tenants)

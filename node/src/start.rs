@@ -185,6 +185,7 @@ impl Node {
             paths: Mutex::new(paths),
             has_mounts: OnceLock::new(),
             mounted: OnceLock::new(),
+            mount_gate: Arc::default(),
             tasks: Mutex::default(),
             peers: OnceLock::new(),
             cluster,

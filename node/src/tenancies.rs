@@ -127,7 +127,7 @@ impl Node {
         let is_here = node == self.cluster.local();
         let is_up = config.nodes.get(&node).is_some_and(|info| info.up);
         TenancyStatus {
-            dir,
+            dir: config.inode_number(dir),
             node: node_name(config, node),
             is_here,
             is_up,
@@ -140,6 +140,7 @@ impl Node {
     async fn change_tenancies(&self, name: &str, order: TenancyOrder) -> Outcome<Answer> {
         let id = find_fs(&self.config(), name)?;
         let node = self.cluster.local();
+        let numbering = self.config().numbering_of(id);
         let mut in_the_way = Vec::new();
         let shown = match order {
             TenancyOrder::Take {
@@ -154,7 +155,7 @@ impl Node {
 
                 let new = Tenancy {
                     node,
-                    dir,
+                    dir: numbering.key(dir),
                     user,
                     access,
                     standing: TenancyStanding::Held,
@@ -164,8 +165,8 @@ impl Node {
                 Some(dir)
             }
             TenancyOrder::Lift { dir, user } => {
-                self.propose(command(id, TenancyCommand::Lift(node, dir, user)))
-                    .await?;
+                let lift = TenancyCommand::Lift(node, numbering.key(dir), user);
+                self.propose(command(id, lift)).await?;
                 self.follow_revision(id).await;
                 Some(dir)
             }
@@ -190,6 +191,7 @@ impl Node {
                     .map(|_| None)?
             }
             TenancyOrder::Release { dir, user } => {
+                let dir = dir.map(|dir| numbering.key(dir));
                 self.end_tenancies(id, TenancyCommand::Release(node, dir, user))
                     .await?;
                 None

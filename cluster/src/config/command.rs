@@ -401,14 +401,7 @@ impl Config {
                 mirrors,
                 blocks,
             } => self.fs_grow(*fs, *mirrors, *blocks),
-            Command::FsFormatted { fs } => {
-                let info = self
-                    .filesystems
-                    .get_mut(fs)
-                    .ok_or_else(|| refuse(format!("there is no file system {fs}")))?;
-                info.formatted = true;
-                Ok(Applied::Ok)
-            }
+            Command::FsFormatted { fs } => self.fs_formatted(*fs),
             Command::MembersSynced { copies, epoch } => self.members_synced(copies, *epoch),
             Command::DiskReplace { old, new } => self.disk_replace(*old, *new, &VecSet::new()),
             Command::NodeRemove { node, accept_loss } => {

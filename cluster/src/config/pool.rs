@@ -167,6 +167,10 @@ pub enum PoolCommand {
     EnableGuards(VecSet<NodeId>),
     /// Lets several nodes store into the mappings of one file, or not. It needs [`Level::GUARDS`].
     ShareMappings(FsId, bool),
+    /// Gives all inodes of a file system portable numbers, in a new revision. Ignored unless this
+    /// is the revision for which all nodes have promised to have no mount of it. It needs
+    /// [`Level::GUARDS`].
+    SwitchInodeNumbers(FsId, Revision),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -381,6 +385,7 @@ impl Config {
                 self.level = self.level.max(Level::SECTORS);
             }
             PoolCommand::EnableGuards(nodes) if self.nodes.keys().eq(nodes) => {
+                self.introduce_portable_numbers();
                 self.level = self.level.max(Level::GUARDS);
             }
             PoolCommand::Raise(..)
@@ -414,6 +419,9 @@ impl Config {
             PoolCommand::AcceptLoss(lost) => self.accept_loss(*lost)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
             PoolCommand::ShareMappings(fs, are_shared) => self.share_mappings(*fs, *are_shared)?,
+            PoolCommand::SwitchInodeNumbers(fs, revision) => {
+                self.switch_inode_numbers(*fs, *revision)?;
+            }
             PoolCommand::HolesFilled(mirrors) => self.note_holes_filled(mirrors),
             PoolCommand::LostBlocks(changes) => self.change_lost_blocks(changes)?,
             PoolCommand::StandIns(command) => self.change_stand_ins(command)?,

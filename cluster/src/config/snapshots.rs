@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 
 /// The number of snapshots up to which users and schedules can add one.
 pub const SNAPSHOTS_MAX: usize = 250;
-/// The slots. Each is the top byte of the inode numbers below one name in `.snapshots`.
+/// The slots. Each is a part of the inode numbers below one name in `.snapshots`.
 pub const SLOTS: RangeInclusive<u8> = 1..=254;
 /// The slot of a snapshot that has no name in `.snapshots`. It needs [`Level::HOLDS`].
 pub(super) const NO_SLOT: u8 = 0;
@@ -262,6 +262,9 @@ pub struct Snapshots {
     /// The snapshots that reverted mirrors have missed. They have a section of their own.
     #[serde(skip)]
     pub lapses: super::Lapses,
+    /// The numbers of its inodes, live and in snapshots. They have a section of their own.
+    #[serde(skip)]
+    pub inode_numbers: super::InodeNumbers,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.

@@ -37,6 +37,7 @@ const RESTORES: u32 = 40;
 const LAPSES: u32 = 44;
 const LIMIT_KINDS: u32 = 47;
 const SHARED_MAPPINGS: u32 = 48;
+const INODE_NUMBERS: u32 = 49;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -166,6 +167,13 @@ impl Config {
             tagged.insert(LAPSES, postcard::to_vec(&lapses)?);
         }
 
+        let numbers = self.snapshots.iter();
+        let mut numbers = Vec::from_iter(numbers.map(|(fs, own)| (fs, own.inode_numbers)));
+        numbers.retain(|(_, own)| *own != super::InodeNumbers::Plain);
+        if !numbers.is_empty() {
+            tagged.insert(INODE_NUMBERS, postcard::to_vec(&numbers)?);
+        }
+
         let places = self
             .snapshots
             .iter()
@@ -257,6 +265,11 @@ impl Config {
             LAPSES => {
                 for (fs, lapses) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
                     self.snapshots.entry(fs).or_default().lapses = lapses;
+                }
+            }
+            INODE_NUMBERS => {
+                for (fs, numbers) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
+                    self.snapshots.entry(fs).or_default().inode_numbers = numbers;
                 }
             }
             TARGET_PLACES => {

@@ -175,8 +175,8 @@ pub enum Order {
     RequireUnused {
         /// The file system.
         fs: String,
-        /// The files.
-        files: std::collections::BTreeSet<fs::Ino>,
+        /// The inode numbers of the files.
+        files: std::collections::BTreeSet<u64>,
     },
     /// Like `Hold`, for a restore, so that no administrator deletes the snapshot. The daemon
     /// closes its end after the release. The answer is a warning, or empty.

@@ -466,6 +466,8 @@ fn commands(
             .is_some_and(|mounts| !mounts.list().is_empty())
     });
     mounts.answer_for_users();
+    let searched = Arc::downgrade(&mounts);
+    node.set_mount_search(Box::new(move |fs| searched.upgrade()?.mount_points_of(fs)));
     let listed = Arc::downgrade(&mounts);
     node.set_mounted(move || {
         listed

@@ -170,7 +170,7 @@ async fn name_files(node: &Arc<Node>, ranked: Vec<ranking::Ranked>) -> Vec<Progr
             searches.spawn(async move { (place, search.await) });
             program.files.push(FileLoad {
                 fs,
-                inode: file.ino.0,
+                inode: node.config().inode_number(file.ino.0),
                 path: None,
                 counts,
             });

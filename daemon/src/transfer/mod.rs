@@ -38,7 +38,7 @@ pub use changes::{without_damaged, without_rescued};
 pub use link::{Address, RECEIVER};
 
 use crate::commands::Commands;
-use crate::control::transfer::{BesidePrograms, Order, Wish};
+use crate::control::transfer::{Order, Wish};
 use cluster::config::{Expiry, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
 use fs::FileSystem;
 use fs::transfer::Request;
@@ -376,7 +376,7 @@ impl Commands {
                 .map(Answer::done),
             Order::RequireUnused { fs, files } => open(fs)
                 .await?
-                .require_no_users(files, BesidePrograms::Refuse)
+                .require_unused(files)
                 .await
                 .map(|()| Answer::done("")),
             Order::LastRevert { fs } => {

@@ -372,9 +372,8 @@ impl FileSystem {
                     Ok(Some((dir, name))) => (dir, Some(name)),
                     _ => self.remembered_names(at).await.ok()?.into_iter().next()?,
                 };
-                names.push(
-                    name.map_or_else(|| format!("#{}", at.0).into_bytes(), |name| name.to_vec()),
-                );
+                let numbered = || format!("#{}", self.number_of(at)).into_bytes();
+                names.push(name.map_or_else(numbered, |name| name.to_vec()));
                 at = dir;
             }
 

@@ -464,6 +464,18 @@ impl FileSystem {
         Ino(self.superblock.root)
     }
 
+    /// The number that programs see for an inode other than the root.
+    pub fn number_of(&self, ino: Ino) -> u64 {
+        let numbers = self.disk.snapshots().inode_numbers;
+        numbers.numbering().number(ino.0)
+    }
+
+    /// The inverse of [`FileSystem::number_of`].
+    pub fn inode_with(&self, number: u64) -> Ino {
+        let numbers = self.disk.snapshots().inode_numbers;
+        Ino(numbers.numbering().key(number))
+    }
+
     /// The object that stands for the file system as a whole in notices to other nodes. It is that
     /// of the superblock.
     pub fn whole(&self) -> ObjectId {

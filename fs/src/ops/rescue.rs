@@ -72,7 +72,7 @@ impl FileSystem {
                 .unwrap_or_default();
             let is_numbered = is_taken || old_name.is_empty();
             let name = if is_numbered {
-                numbered(&old_name, ino)
+                numbered(&old_name, self.number_of(ino))
             } else {
                 old_name.to_vec()
             };
@@ -223,8 +223,8 @@ impl FileSystem {
 }
 
 /// A name with the inode's number at its end.
-fn numbered(name: &[u8], ino: Ino) -> Vec<u8> {
-    let number = format!("#{}", ino.0);
+fn numbered(name: &[u8], number: u64) -> Vec<u8> {
+    let number = format!("#{number}");
     let mut name = name[..name.len().min(NAME_MAX - number.len())].to_vec();
     name.extend_from_slice(number.as_bytes());
     name

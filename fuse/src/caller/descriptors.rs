@@ -1,7 +1,6 @@
 //! Finds the files that a process has open. No step sends a request to a mount.
 
 use super::Thread;
-use fs::Ino;
 use linux::look::{self, Look};
 use linux::{Device, procfs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -11,14 +10,14 @@ use std::os::fd::RawFd;
 
 impl Thread {
     /// The inode number behind one of its descriptors.
-    pub(super) fn inode_of(self, descriptor: RawFd) -> Look<Ino> {
+    pub(super) fn inode_of(self, descriptor: RawFd) -> Look<u64> {
         let info = procfs::read(self.0, &format!("fdinfo/{descriptor}"))?.unwrap_or_default();
         let mut rest = procfs::words(&info).skip_while(|word| *word != "ino:");
-        Ok(rest.nth(1).and_then(|ino| ino.parse().ok()).map(Ino))
+        Ok(rest.nth(1).and_then(|ino| ino.parse().ok()))
     }
 
     /// Those of its open files that have one of these inode numbers, each with its device.
-    pub(crate) fn open_among(self, inodes: &BTreeSet<Ino>) -> io::Result<Vec<(Ino, Device)>> {
+    pub(crate) fn open_among(self, inodes: &BTreeSet<u64>) -> io::Result<Vec<(u64, Device)>> {
         let mut found = Vec::new();
         for number in procfs::descriptors_of(self.0)? {
             found.extend(self.file_among(number, inodes)?);
@@ -27,7 +26,7 @@ impl Thread {
     }
 
     /// The file behind a descriptor with its device, if it has one of these inode numbers.
-    pub(super) fn file_among(self, number: RawFd, inodes: &BTreeSet<Ino>) -> Look<(Ino, Device)> {
+    pub(super) fn file_among(self, number: RawFd, inodes: &BTreeSet<u64>) -> Look<(u64, Device)> {
         let Some(ino) = self.inode_of(number)?.filter(|ino| inodes.contains(ino)) else {
             return Ok(None);
         };

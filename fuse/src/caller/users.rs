@@ -3,6 +3,7 @@
 //! Excludes: the processes that `/proc` does not show. Only the mount's handles tell of those.
 
 use super::Thread;
+use cluster::numbering::Numbering;
 use fs::Ino;
 use linux::{Device, procfs};
 use nix::libc::{O_ACCMODE, O_CLOEXEC, O_RDONLY};
@@ -34,13 +35,13 @@ pub struct ReliantProgram {
     pub pid: Option<u32>,
 }
 
-/// The file and the use of a line of `/proc/PID/maps`, unless it only reads or is of another
-/// device.
-fn parse_mapping(line: &[u8], device: Device) -> Option<(Ino, Reliance)> {
+/// The inode number and the use of a line of `/proc/PID/maps`, unless it only reads or is of
+/// another device.
+fn parse_mapping(line: &[u8], device: Device) -> Option<(u64, Reliance)> {
     let mut fields = procfs::words(line).skip(1);
     let rights = fields.next()?;
     let (major, minor) = fields.nth(1)?.split_once(':')?;
-    let ino = Ino(fields.next()?.parse().ok()?);
+    let ino = fields.next()?.parse().ok()?;
 
     let number = |text| u32::from_str_radix(text, 16).ok();
     if Device(number(major)?, number(minor)?) != device {
@@ -81,8 +82,9 @@ impl Thread {
     }
 }
 
-/// Whether any process has a shared, writable mapping of a file. The search begins with `likely`.
-pub(crate) fn is_mapped(device: Device, file: Ino, likely: Option<Thread>) -> io::Result<bool> {
+/// Whether any process has a shared, writable mapping of the file with this inode number. The
+/// search begins with `likely`.
+pub(crate) fn is_mapped(device: Device, file: u64, likely: Option<Thread>) -> io::Result<bool> {
     let likely = likely.map(|process| process.0);
     for process in likely.into_iter().chain(procfs::processes()?) {
         let maps = procfs::read(process, "maps")?.unwrap_or_default();
@@ -97,11 +99,14 @@ pub(crate) fn is_mapped(device: Device, file: Ino, likely: Option<Thread>) -> io
 /// Searches all processes for those that rely on these files of a device.
 pub(crate) fn reliant_programs(
     device: Device,
+    numbering: Numbering,
     files: &BTreeSet<Ino>,
 ) -> io::Result<BTreeSet<ReliantProgram>> {
+    let files = BTreeSet::from_iter(files.iter().map(|ino| numbering.number(ino.0)));
     let mut found = BTreeSet::new();
     for process in procfs::processes()? {
-        let mut add = |ino, reliance| {
+        let mut add = |number, reliance| {
+            let ino = Ino(numbering.key(number));
             let pid = Some(process);
             found.insert(ReliantProgram { ino, reliance, pid });
         };
@@ -117,7 +122,7 @@ pub(crate) fn reliant_programs(
 
         let thread = Thread(process);
         for descriptor in procfs::descriptors_of(process)? {
-            if let Some((ino, own_device)) = thread.file_among(descriptor, files)?
+            if let Some((ino, own_device)) = thread.file_among(descriptor, &files)?
                 && own_device == device
                 && let Some(reliance) = thread.reliance_through(descriptor)?
             {
@@ -138,8 +143,8 @@ mod tests {
             let line = format!("7f00-7f10 {rights} 00000000 {device} 77   /mnt/a b");
             parse_mapping(line.as_bytes(), Device(0, 0x4a))
         };
-        assert_eq!(parse("r-xp", "00:4a"), Some((Ino(77), Reliance::Runs)));
-        assert_eq!(parse("rw-s", "00:4a"), Some((Ino(77), Reliance::Writes)));
+        assert_eq!(parse("r-xp", "00:4a"), Some((77, Reliance::Runs)));
+        assert_eq!(parse("rw-s", "00:4a"), Some((77, Reliance::Writes)));
         assert_eq!(parse("rw-p", "00:4a"), None);
         assert_eq!(parse("r--s", "00:4a"), None);
         assert_eq!(parse("r-xp", "00:4b"), None);

@@ -6,6 +6,7 @@
 //! Excludes: when to scan (`watchers`).
 
 use super::Thread;
+use cluster::numbering::Numbering;
 use foldhash::HashMap;
 use linux::{Device, procfs};
 use nix::libc;
@@ -28,7 +29,7 @@ const MINOR_BITS: u32 = 20;
 /// The watches on one mount. The default knows none, and so takes each inode for watched.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watches {
-    /// By the kernel's number of the inode.
+    /// By the node of the inode.
     masks: Arc<HashMap<u64, Mask>>,
     gets_descriptors: bool,
     is_exact: bool,
@@ -99,8 +100,8 @@ impl Group {
             }
 
             group.gets_descriptors |= opens_files;
-            if let Some(node) = node_in(line) {
-                group.marks.push((node, mask_in(line)));
+            if let Some(inode) = inode_in(line) {
+                group.marks.push((inode, mask_in(line)));
             }
         }
         group
@@ -116,7 +117,7 @@ fn number(line: &str, label: &str) -> Option<u64> {
 }
 
 /// The handle comes first, because the root's `ino` is 1 whatever number the kernel has for it.
-fn node_in(line: &str) -> Option<u64> {
+fn inode_in(line: &str) -> Option<u64> {
     let Some(handle) = field(line, "f_handle:") else {
         return number(line, "ino:");
     };
@@ -171,7 +172,7 @@ impl Scanner {
     }
 
     /// Finds all watches that programs have added before this call.
-    pub(crate) fn scan(&mut self) -> Watches {
+    pub(crate) fn scan(&mut self, numbering: Numbering) -> Watches {
         let ids = procfs::processes();
         let mut is_exact = ids.is_ok() && Thread::are_all_seen();
         let mut earlier = std::mem::take(&mut self.processes);
@@ -204,7 +205,7 @@ impl Scanner {
         }
 
         if groups != self.groups {
-            self.masks = Arc::new(masks_of(&groups));
+            self.masks = Arc::new(masks_of(&groups, numbering));
         }
         self.groups = groups;
         Watches {
@@ -229,10 +230,10 @@ impl Scanner {
     }
 }
 
-fn masks_of(groups: &HashMap<Descriptor, Arc<Group>>) -> HashMap<u64, Mask> {
+fn masks_of(groups: &HashMap<Descriptor, Arc<Group>>, numbering: Numbering) -> HashMap<u64, Mask> {
     let mut masks = HashMap::default();
-    for (node, mask) in groups.values().flat_map(|group| &group.marks) {
-        *masks.entry(*node).or_insert(Mask::empty()) |= *mask;
+    for (number, mask) in groups.values().flat_map(|group| &group.marks) {
+        *masks.entry(numbering.key(*number)).or_insert(Mask::empty()) |= *mask;
     }
     masks
 }

@@ -4,6 +4,7 @@
 
 use super::Refusal;
 use crate::event_state::call::{Call, Node};
+use cluster::numbering::Numbering;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use rustix::io::{Errno, read, retry_on_intr, write};
 use serde::de::DeserializeOwned;
@@ -20,7 +21,8 @@ pub(super) enum Order {
     Mount(String),
     /// Makes that mount the working directory.
     Enter,
-    Make(Call),
+    /// Makes a call. The kernel has these numbers for its nodes.
+    Make(Call, Numbering),
     /// Answers [`Answer::CachedSize`].
     Continue,
     /// Drops the mount.

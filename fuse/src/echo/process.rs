@@ -12,7 +12,7 @@ use super::program::NAME;
 use super::syscalls::ATTRIBUTE;
 use crate::event_state::call::{Call, Entry, random};
 use crate::event_state::echoes::{Echoes, Turn};
-use crate::mount_state::{LastEcho, MountState};
+use crate::mount_state::{LastEcho, MountState, Numbers};
 use linux::Device;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
@@ -25,6 +25,7 @@ pub(super) struct EchoProcess<'a> {
     child: Child,
     socket: Socket,
     turn: Turn<'a>,
+    numbers: Numbers,
 }
 
 /// A private mount whose requests from the process reach the `Responder`.
@@ -50,6 +51,7 @@ impl<'a> EchoProcess<'a> {
             turn: echoes.take_turn(child.id()),
             child,
             socket,
+            numbers: mount_state.numbers().clone(),
         };
 
         process.await_result()?;
@@ -108,7 +110,8 @@ impl ProvenMount<'_> {
             return Err(Errno::INVAL.into());
         }
 
-        let make = || self.0.order(&Order::Make(call.clone()));
+        let numbering = self.0.numbers.numbering();
+        let make = || self.0.order(&Order::Make(call.clone(), numbering));
         let result = self.0.turn.run(call, make);
         result.unwrap_or(Err(Errno::TXTBSY.into()))
     }

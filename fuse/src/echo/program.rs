@@ -52,14 +52,14 @@ fn obey<'a>(
     daemon: &'a Socket,
     mount: &mut Option<PrivateMount<'a>>,
 ) -> Result<(), Failure> {
-    match (order, mount.as_ref()) {
+    match (order, mount.as_mut()) {
         (Order::Mount(secret), None) => {
             let made = PrivateMount::new(superblock, daemon)?;
             made.ask_for(&secret);
             *mount = Some(made);
         }
         (Order::Enter, Some(mount)) => mount.enter()?,
-        (Order::Make(call), Some(mount)) => mount.make(&call)?,
+        (Order::Make(call, numbering), Some(mount)) => mount.make(&call, numbering)?,
         (Order::Leave, _) => *mount = None,
         _ => return Err(Errno::INVAL.into()),
     }

@@ -8,6 +8,7 @@ use super::orders::{Answer, Failure, Order, Socket};
 use crate::event_state::call::{Call, Entry, NOWHERE_NAME, Node, Touch};
 use crate::mount::open_inode::open_inode;
 use crate::mount::private::Superblock;
+use cluster::numbering::Numbering;
 use rustix::fs::{
     self as sys, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, StatxFlags, Timespec,
     Timestamps,
@@ -34,6 +35,8 @@ const MODIFICATION: Timestamps = Timestamps {
 pub(super) struct PrivateMount<'a> {
     daemon: &'a Socket,
     root: OwnedFd,
+    /// That of the running call.
+    numbering: Numbering,
 }
 
 impl<'a> PrivateMount<'a> {
@@ -44,7 +47,11 @@ impl<'a> PrivateMount<'a> {
                 _ => Refusal::Unreachable(error.to_string()),
             })
         })?;
-        Ok(PrivateMount { daemon, root })
+        Ok(PrivateMount {
+            daemon,
+            root,
+            numbering: Numbering::default(),
+        })
     }
 
     /// Sends a request with this name of an attribute.
@@ -57,7 +64,8 @@ impl<'a> PrivateMount<'a> {
         Ok(fchdir(&self.root)?)
     }
 
-    pub(super) fn make(&self, call: &Call) -> Result<(), Failure> {
+    pub(super) fn make(&mut self, call: &Call, numbering: Numbering) -> Result<(), Failure> {
+        self.numbering = numbering;
         match call {
             // This fails if the superblock is read-only.
             Call::Nothing => sys::access(path_of(&self.root), sys::Access::WRITE_OK)?,
@@ -122,7 +130,8 @@ impl<'a> PrivateMount<'a> {
         if node == Node::NOWHERE {
             return Ok(open_name(&self.root, NOWHERE_NAME)?);
         }
-        open_inode(&CWD, node.number, node.generation).map_err(|error| match error {
+        let number = self.numbering.number(node.number);
+        open_inode(&CWD, number, node.generation).map_err(|error| match error {
             nix::Error::EPERM | nix::Error::ENOSYS => {
                 let why = format!("open_by_handle_at: {}", error.desc());
                 Failure::Refused(Refusal::Unreachable(why))
@@ -136,7 +145,8 @@ impl<'a> PrivateMount<'a> {
     fn find(&self, entry: &Entry) -> Result<OwnedFd, Failure> {
         let inode = open_name(&self.open(entry.directory)?, &entry.name)?;
         let number = stat(&inode, AtFlags::STATX_DONT_SYNC)?.stx_ino;
-        if entry.target.is_none_or(|target| target.number != number) {
+        let found = self.numbering.key(number);
+        if entry.target.is_none_or(|target| target.number != found) {
             return Err(Errno::STALE.into());
         }
         Ok(inode)

@@ -105,6 +105,7 @@ impl Notifier {
         let (thread, jobs) = mpsc::channel();
         let (ready, started) = oneshot::channel();
         let fd = self.device.number();
+        let numbers = self.device.numbers().clone();
         let quiescer = self.quiescer.clone();
         let idle = Arc::downgrade(&self.idle);
         let idle_max = self.idle_max;
@@ -114,7 +115,13 @@ impl Notifier {
             .spawn(move || match use_own_fds(fd) {
                 Ok(own) => {
                     let _ = ready.send(Ok(()));
-                    serve(&Device::new(own), &jobs, &quiescer, &idle, idle_max);
+                    serve(
+                        &Device::new(own, numbers),
+                        &jobs,
+                        &quiescer,
+                        &idle,
+                        idle_max,
+                    );
                     drop(cache_user);
                 }
                 Err(error) => {

@@ -87,7 +87,7 @@ impl Greeting {
             SockFlag::SOCK_CLOEXEC,
         )?;
         let mut kernel = File::from(kernel);
-        let unread = Device::new(socket.try_clone()?);
+        let unread = Device::new(socket.try_clone()?, Default::default());
         let readers = config.n_threads.unwrap_or(1);
 
         kernel.write_all(&self.encode())?;

@@ -8,6 +8,7 @@
 //!
 //! Excludes: which requests are left (`quiescer`), and how the successor reads them (`resume`).
 
+use crate::mount_state::Numbers;
 use fuser::{FileHandle, INodeNo, LockOwner, LockType, OpenFlags, Request, RequestId};
 use nix::libc;
 use serde::{Deserialize, Serialize};
@@ -136,6 +137,12 @@ impl Unanswered {
     /// A request that does nothing, and gets no reply.
     pub(crate) fn nothing() -> Unanswered {
         Unanswered::new(FUSE_BATCH_FORGET, 0, [0; 6])
+    }
+
+    /// The request with the kernel's number in place of its node, as the successor must read it.
+    pub(crate) fn numbered(mut self, numbers: &Numbers) -> Unanswered {
+        self.0[2] = numbers.of(self.0[2]);
+        self
     }
 
     pub(crate) fn id(&self) -> RequestId {

@@ -14,17 +14,17 @@ use fs::Ino;
 use linux::look::Look;
 use linux::procfs;
 
-/// Whether a line of `/proc/PID/maps` shows such a mapping of an inode.
-fn is_shared_and_writable(line: &str, ino: Ino) -> bool {
+/// Whether a line of `/proc/PID/maps` shows such a mapping of the inode with a number.
+fn is_shared_and_writable(line: &str, ino: u64) -> bool {
     let fields = Vec::from_iter(line.split_ascii_whitespace());
     let [_, access, _, _, number, ..] = fields[..] else {
         return false;
     };
-    access.contains('w') && access.ends_with('s') && number.parse() == Ok(ino.0)
+    access.contains('w') && access.ends_with('s') && number.parse() == Ok(ino)
 }
 
 /// Can wait for the mount.
-fn find_mapper(programs: Vec<Program>, ino: Ino) -> Look<Program> {
+fn find_mapper(programs: Vec<Program>, ino: u64) -> Look<Program> {
     let mut census = Census::default();
     for program in programs {
         for process in census.members(program)? {
@@ -48,7 +48,8 @@ impl LossGuard {
             return false;
         };
 
-        let search = tokio::task::spawn_blocking(move || find_mapper(suspects, ino));
+        let number = self.numbers.of(ino.0);
+        let search = tokio::task::spawn_blocking(move || find_mapper(suspects, number));
         // The box keeps the futures of all other opens small.
         let mapper = match Box::pin(tokio::time::timeout(PROC_WAIT_MAX, search)).await {
             Ok(Ok(Ok(found))) => found,

@@ -4,6 +4,8 @@ use super::losses::Subject;
 use super::{BlockedProgram, LossGuard};
 use crate::caller::{Census, Fate, OldestProcess, PROC_WAIT_MAX, Program, Thread, Ticks};
 use crate::mount_state::StrandedLock;
+use cluster::numbering::Numbering;
+use fs::Ino;
 use linux::look::IfKnown;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -149,7 +151,9 @@ pub(crate) fn still_open(
     locks: impl Iterator<Item = StrandedLock>,
 ) -> io::Result<BTreeSet<StrandedLock>> {
     let mut locks = BTreeSet::from_iter(locks);
-    let inodes = BTreeSet::from_iter(locks.iter().map(|lock| lock.ino));
+    // The file system may have switched its numbers since that mount has ended.
+    let numbers_of = |ino: Ino| Numbering::ALL.map(|numbering| numbering.number(ino.0));
+    let inodes = BTreeSet::from_iter(locks.iter().flat_map(|lock| numbers_of(lock.ino)));
     let mut open = BTreeSet::new();
     for process in processes {
         for (ino, device) in process.open_among(&inodes)? {
@@ -158,6 +162,9 @@ pub(crate) fn still_open(
         }
     }
 
-    locks.retain(|lock| open.contains(&(lock.ino, lock.device)));
+    locks.retain(|lock| {
+        let mut numbers = numbers_of(lock.ino).into_iter();
+        numbers.any(|number| open.contains(&(number, lock.device)))
+    });
     Ok(locks)
 }

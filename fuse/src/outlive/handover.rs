@@ -110,7 +110,7 @@ impl Pausable for Context {
     fn save(&self, can_replay: bool) -> io::Result<Passed> {
         let with_signal = |request: Unanswered| {
             [
-                Some(request),
+                Some(request.numbered(self.mount_state.numbers())),
                 self.waits
                     .is_interrupted(request.id())
                     .then(|| request.interrupt()),
@@ -222,5 +222,5 @@ impl Drop for Paused {
 /// # Errors
 /// If the mount is gone.
 pub fn requeue(fuse: &OwnedFd) -> io::Result<()> {
-    Device::new(fuse.try_clone()?).resend()
+    Device::new(fuse.try_clone()?, Default::default()).resend()
 }

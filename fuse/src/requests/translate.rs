@@ -1,6 +1,7 @@
 //! Translates between the types of the file system and those of `fuser`.
 
 use super::hidden_root::HiddenRoot;
+use crate::mount_state::Numbers;
 use cluster::BLOCK_SIZE;
 use fs::ops::data::{Allocate, Seek};
 use fs::{Attributes, FileKind, FsError, Ino, NewNode, SetTime, Time};
@@ -9,21 +10,39 @@ use nix::libc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Translates inode numbers. The kernel and programs use those of the file system, except for the
-/// root. Its `st_ino` is 1, and so is its number in requests unless the mount has a hidden root.
+/// Translates between inodes, the *nodes* by which the mount's tables know them, and the *numbers*
+/// that the kernel and programs have. A live inode is its own node, except for the root. Its
+/// `st_ino` is 1, and so is its node unless the mount has a hidden root.
+///
+/// The router turns the numbers of a request into nodes. A `FileAttr` always has a number.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     root: Ino,
     hidden: Option<HiddenRoot>,
+    numbers: Numbers,
 }
 
 impl Identity {
-    pub(crate) fn new(root: Ino, hidden: Option<HiddenRoot>) -> Self {
-        Identity { root, hidden }
+    pub(crate) fn new(root: Ino, hidden: Option<HiddenRoot>, numbers: Numbers) -> Self {
+        Identity {
+            root,
+            hidden,
+            numbers,
+        }
     }
 
-    /// The kernel's number of the file system's root. The kernel has it with generation 0, and
-    /// keeps it as long as the mount.
+    /// The kernel's number of a node.
+    pub(crate) fn number(&self, node: INodeNo) -> INodeNo {
+        INodeNo(self.numbers.of(node.0))
+    }
+
+    /// The inverse of [`Identity::number`].
+    pub(crate) fn node_with(&self, number: INodeNo) -> INodeNo {
+        INodeNo(self.numbers.node(number.0))
+    }
+
+    /// The node of the file system's root. The kernel has it with generation 0, and keeps it as
+    /// long as the mount.
     pub(crate) fn root_node(&self) -> INodeNo {
         if self.hidden.is_some() {
             INodeNo(self.root.0)
@@ -36,12 +55,12 @@ impl Identity {
         node == self.root_node()
     }
 
-    /// The hidden root, if the kernel means that by this number.
+    /// The hidden root, if this is its node.
     pub(crate) fn hidden(&self, node: INodeNo) -> Option<&HiddenRoot> {
         self.hidden.as_ref().filter(|_| node == INodeNo::ROOT)
     }
 
-    /// Converts the file system's inode number to the kernel's.
+    /// The node of a live inode.
     pub(crate) fn node(&self, ino: Ino) -> u64 {
         if ino == self.root {
             self.root_node().0
@@ -64,7 +83,7 @@ impl Identity {
         if ino == self.root {
             INodeNo::ROOT
         } else {
-            INodeNo(ino.0)
+            self.number(INodeNo(ino.0))
         }
     }
 
@@ -77,7 +96,7 @@ impl Identity {
         ino: Ino,
         lifetime: Duration,
     ) -> (FileAttr, Duration) {
-        let ino = INodeNo(self.node(ino));
+        let ino = self.number(INodeNo(self.node(ino)));
         (
             FileAttr { ino, ..shown },
             if ino == shown.ino {

@@ -26,7 +26,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A command explains its wait once its move has stood still for this long.
 const STANDSTILL: Duration = Duration::from_secs(5);
 /// A daemon learns of an `umount` only after it has returned, and after the echoes that still run.
-const UNMOUNT_LAG: Duration = Duration::from_secs(1);
+pub(super) const UNMOUNT_LAG: Duration = Duration::from_secs(1);
 
 /// The options of a command.
 #[derive(Clone, Copy, Debug, Default)]

@@ -146,6 +146,7 @@ impl Node {
             }
             FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
             FsSetting::Events(is_on) => return self.set_events(fs, name, is_on, dry_run).await,
+            FsSetting::PortableInodes => return self.switch_inode_numbers(fs, name, dry_run).await,
             FsSetting::Name(new) => {
                 self.require_unmounted(name).await?;
                 (

@@ -8,7 +8,6 @@ use crate::node::Node;
 use crate::report::events::Kind;
 use crate::report::lost_blocks::DamagedFile;
 use crate::report::names::show_path;
-use cluster::BlockNo;
 use cluster::config::{BlockSpan, LostRun};
 use fs::Ino;
 use std::sync::Arc;
@@ -35,15 +34,15 @@ impl Node {
     }
 
     async fn path_of_damaged(&self, file: &DamagedFile) -> Option<String> {
-        let inode = file.inode?;
-        let own_block = BlockSpan::new(BlockNo::unpack(inode), 1);
+        let block = self.config().block_of_inode(file.inode?);
+        let own_block = BlockSpan::new(block, 1);
         let lost = self.known_lost_blocks();
         if lost.overlapping(own_block).any(|run| !run.is_coarse) {
             return None;
         }
 
         let (_, fs) = self.filesystem(&file.fs).await.ok()?;
-        let path = fs.path_of(Ino(inode)).await.ok()??;
+        let path = fs.path_of(Ino(block.pack())).await.ok()??;
         Some(show_path(&path))
     }
 

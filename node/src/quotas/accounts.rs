@@ -15,7 +15,7 @@ use crate::report::volumes::is_removed;
 use cluster::VecSet;
 use cluster::config::LimitKind;
 use fs::acl::{self, Acl};
-use fs::{FileSystem, FsError, Ino};
+use fs::{FileSystem, FsError};
 use sld::Purpose;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ impl Node {
         let mut accounts = Accounts {
             is_counting,
             lost_limits: fs.lost_limits().await.context(what)?,
-            root: fs.root().0,
+            root: fs.number_of(fs.root()),
             ..Accounts::default()
         };
         for (who, account) in fs.accounts().await.context(what)? {
@@ -83,15 +83,16 @@ impl Accounts {
     /// Reads a directory, and those above it.
     async fn read_way(&mut self, fs: &FileSystem, mut at: u64) -> fs::Result<()> {
         while !self.directories.contains_key(&at) {
-            let found = fs.attributes(Ino(at)).await?;
-            let acl = match fs.get_xattr(Ino(at), acl::ACCESS).await {
+            let ino = fs.inode_with(at);
+            let found = fs.attributes(ino).await?;
+            let acl = match fs.get_xattr(ino, acl::ACCESS).await {
                 Err(FsError::NoData) => None,
                 stored => Acl::decode(&stored?)?,
             };
             let parent = if at == self.root {
                 at
             } else {
-                fs.lookup(Ino(at), b"..").await?.ino.0
+                fs.number_of(fs.lookup(ino, b"..").await?.ino)
             };
             let acl = acl.unwrap_or_else(|| Acl::of_mode(found.mode));
 

@@ -267,4 +267,6 @@ pub enum FsSetting {
     Events(bool),
     /// Whether several nodes may store into the mappings of one file at the same time.
     SharedMappings(bool),
+    /// Inode numbers that suit programs which keep only 32 bits or a double. There is no way back.
+    PortableInodes,
 }

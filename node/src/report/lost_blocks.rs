@@ -38,7 +38,7 @@ impl DamagedFile {
 
             let new = || DamagedFile {
                 fs: fs.name.clone(),
-                inode: run.owner,
+                inode: run.owner.map(|owner| config.inode_number(owner)),
                 first_block: run.span.first().to_string(),
                 is_acknowledged: true,
                 ..DamagedFile::default()

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 pub enum TenancyOrder {
     /// Take one, unless a node that is up is in the way. Nodes that are down lose theirs.
     Take {
-        /// The inode of a directory that has a quota of its own, and none inside.
+        /// The inode number of a directory that has a quota of its own, and none inside.
         dir: u64,
         /// Tells the users of this node apart.
         user: String,
@@ -24,14 +24,14 @@ pub enum TenancyOrder {
     /// End the fence of a regained one. The caller must have ended the programs that ran before it
     /// was regained.
     Lift {
-        /// The directory's inode.
+        /// The directory's inode number.
         dir: u64,
         /// The `user` of the order `Take`.
         user: String,
     },
     /// Flush, and end those of a user, with their fences.
     Release {
-        /// The directory's inode; `None` for all.
+        /// The directory's inode number; `None` for all.
         dir: Option<u64>,
         /// The `user` of the order `Take`.
         user: String,
@@ -51,7 +51,7 @@ pub enum TenancyOrder {
 /// One node's right to use a directory, for one user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenancyStatus {
-    /// The directory's inode.
+    /// The directory's inode number.
     pub dir: u64,
     /// The name of its node.
     pub node: String,

@@ -7,7 +7,7 @@ use crate::node::Node;
 use crate::report::events::{Kind, News, space_text};
 use crate::report::resyncs::Resyncs;
 use crate::report::sentence::Sentence;
-use cluster::{BlockNo, DiskId, VecMap};
+use cluster::{BlockNo, Config, DiskId, VecMap};
 use mirror::MirrorEvent;
 use std::sync::Weak;
 use std::time::Duration;
@@ -78,7 +78,7 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
                 let resync = resyncs.add(&report, &node.config(), node.cluster().now());
                 if let Some((kind, bad, text)) = burst
                     .add(report)
-                    .and_then(|report| tell(&report))
+                    .and_then(|report| tell(&report, &node.config()))
                     .or(resync)
                 {
                     node.events().add(kind, bad, text);
@@ -121,7 +121,7 @@ async fn collect(
 }
 
 /// Makes an event from any report that is not about damage or a resync.
-fn tell(report: &MirrorEvent) -> Option<News> {
+fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
     match report {
         MirrorEvent::Repaired { .. }
         | MirrorEvent::ResyncStarted { .. }
@@ -156,6 +156,7 @@ fn tell(report: &MirrorEvent) -> Option<News> {
             owner,
             blocks,
         } => {
+            let owner = config.inode_number(*owner);
             let text = format!(
                 "the disks have refused to change {blocks} block(s): inode {owner} points to \
                  {block}, which it does not own; run 'pulsar fsck NAME --repair'"

@@ -1,8 +1,7 @@
 //! `pulsar debug`.
 
-use crate::offline::dump::{dump, parse_block};
+use crate::offline::dump::{NamedBlock, dump, parse_block};
 use clap::Subcommand;
-use cluster::BlockNo;
 use node::failure::Outcome;
 use std::path::PathBuf;
 
@@ -15,7 +14,7 @@ pub(super) enum DebugCommand {
         disks: Vec<PathBuf>,
         /// Show this block (m1:5) or inode number [default: an overview of the disks]
         #[arg(long, value_parser = parse_block)]
-        block: Vec<BlockNo>,
+        block: Vec<NamedBlock>,
         /// Add the records of each disk's log to the overview
         #[arg(long, conflicts_with = "block")]
         log: bool,

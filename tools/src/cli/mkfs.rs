@@ -161,6 +161,8 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
         Some(("mappings", "shared")) => Ok(FsSetting::SharedMappings(true)),
         Some(("mappings", "exclusive")) => Ok(FsSetting::SharedMappings(false)),
         Some(("mappings", _)) => Err("write mappings=shared or mappings=exclusive".into()),
+        Some(("inodes", "portable")) => Ok(FsSetting::PortableInodes),
+        Some(("inodes", _)) => Err("write inodes=portable; there is no way back".into()),
         Some((key @ ("limit" | "reserve"), value)) => {
             let bytes = (value != "none")
                 .then(|| value.parse::<Size>().map(|size| size.0))
@@ -174,8 +176,8 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
             }
         }
         _ => Err(
-            "write copies=3, events=on, mappings=shared, limit=2T, reserve=1T, spread=rack, \
-             class=ssd or structures=ssd; all but the first three also take 'none'"
+            "write copies=3, events=on, mappings=shared, inodes=portable, limit=2T, reserve=1T, \
+             spread=rack, class=ssd or structures=ssd; all but the first four also take 'none'"
                 .into(),
         ),
     }

@@ -2,11 +2,11 @@
 
 use super::DaemonChoice;
 use super::cluster::{CHANGE, unexpected};
-use super::du::is_in_snapshots;
 use super::snapshot::ask;
 use crate::show::tables::Narrow;
 use crate::show::{json, table, table_with};
 use clap::{Args, Subcommand};
+use cluster::numbering::{Numbering, split_key};
 use daemon::control::Request;
 use daemon::mounts::table::mounted;
 use nix::unistd::{Gid, Group, Uid, User};
@@ -170,7 +170,9 @@ impl Location {
     pub(super) fn of(dir: &Path) -> Outcome<Location> {
         let found = std::fs::metadata(dir).context(|| format!("cannot find {}", show_dir(dir)))?;
         let device = linux::Device::of(found.dev());
-        let Some(mount) = mounted()?.into_iter().find(|mount| mount.device == device) else {
+        let mut mounts = mounted()?;
+        mounts.retain(|mount| mount.device == device);
+        let Some(mount) = mounts.first() else {
             bail!("{} is not in a mount of Pulsar", show_dir(dir));
         };
         if !found.is_dir() {
@@ -179,7 +181,7 @@ impl Location {
 
         let fs = mount.name().to_owned();
         Ok(Location {
-            is_in_snapshot: fs.contains('@') || is_in_snapshots(found.ino()),
+            is_in_snapshot: fs.contains('@') || is_in_snapshots(dir, found.ino(), &mounts),
             fs,
             subject: match found.ino() {
                 FUSE_ROOT => Subject::Root,
@@ -187,6 +189,23 @@ impl Location {
             },
         })
     }
+}
+
+/// Whether a directory on these mounts is `.snapshots`, or lies below it.
+fn is_in_snapshots(dir: &Path, inode: u64, mounts: &[linux::mounts::Mounted]) -> bool {
+    let has_slot = |numbering: Numbering| split_key(numbering.key(inode)).0 != 0;
+    if has_slot(Numbering::Plain) || !has_slot(Numbering::Mixed) {
+        return has_slot(Numbering::Plain);
+    }
+
+    // In an older file system, a live directory in a far mirror can have such a number too.
+    let Ok(path) = dir.canonicalize() else {
+        return true;
+    };
+    let has_name = |path: &Path| path.iter().any(|name| name == fs::snapshot::DIRECTORY);
+    let is_bound =
+        |mount: &linux::mounts::Mounted| path.starts_with(&mount.dir) && has_name(&mount.root);
+    has_name(&path) || mounts.iter().any(is_bound)
 }
 
 /// The file system of a directory that can have a quota, and the directory.

@@ -9,20 +9,29 @@ use mirror::format::Label;
 use node::failure::{Context, Outcome};
 use std::path::PathBuf;
 
+/// A block as an administrator names it.
+#[derive(Clone, Copy, Debug)]
+pub enum NamedBlock {
+    /// By its mirror and its index.
+    Address(BlockNo),
+    /// By the number that programs see for its inode.
+    Inode(u64),
+}
+
 /// Parses a block as messages show it (`m1:5`), or an inode number.
-pub fn parse_block(text: &str) -> Result<BlockNo, String> {
+pub fn parse_block(text: &str) -> Result<NamedBlock, String> {
     let parsed = || match text.trim().split_once(':') {
-        Some((mirror, index)) => Some(BlockNo::new(
+        Some((mirror, index)) => Some(NamedBlock::Address(BlockNo::new(
             MirrorId(mirror.trim_start_matches(['m', 'M']).parse().ok()?),
             index.parse().ok()?,
-        )),
-        None => text.trim().parse().ok().map(BlockNo::unpack),
+        ))),
+        None => text.trim().parse().ok().map(NamedBlock::Inode),
     };
     parsed().ok_or_else(|| "write a block as m1:5, or an inode number as 'ls -i' shows it".into())
 }
 
 /// Prints each copy of the blocks. Without blocks, prints an overview of each disk.
-pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()> {
+pub fn dump(disks: &[PathBuf], blocks: &[NamedBlock], with_log: bool) -> Outcome<()> {
     let work = async {
         let disks = open(disks).await?;
         disks.require_usable()?;
@@ -31,13 +40,17 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()
         }
 
         for block in blocks {
+            let block = match *block {
+                NamedBlock::Address(block) => block,
+                NamedBlock::Inode(number) => disks.config.block_of_inode(number),
+            };
             if block.pack() == 1 {
                 return Err(failed(
                     "mounts show each root directory as inode 1; run this without --block to see \
                      its block",
                 ));
             }
-            copies(&disks, *block).await?;
+            copies(&disks, block).await?;
         }
 
         Ok(())

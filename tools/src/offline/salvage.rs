@@ -13,6 +13,7 @@
 use super::{Disks, Source, age, failed, open, run};
 use bytes::Bytes;
 use cluster::config::FsInfo;
+use cluster::numbering::Numbering;
 use cluster::{BLOCK_SIZE, BlockNo, FsId};
 use fs::ops::Detail;
 use fs::ops::data::Seek;
@@ -198,6 +199,7 @@ async fn salvage_one(
     let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
     let fs = FileSystem::open_damaged(Arc::new(source), Arc::new(Time::default)).await;
     let mut work = Salvage {
+        numbering: disks.config.numbering_of(id),
         fs,
         name: name.clone(),
         top,
@@ -268,6 +270,7 @@ fn show_time(time: Time) -> Option<String> {
 
 struct Salvage<'a> {
     fs: FileSystem,
+    numbering: Numbering,
     name: String,
     top: PathBuf,
     is_root: bool,
@@ -519,12 +522,13 @@ impl Salvage<'_> {
     }
 
     async fn copy_found(&mut self, ino: Ino, dir: &Path, name: Option<&[u8]>) -> Outcome<()> {
+        let number = format!("#{}", self.numbering.number(ino.0));
         let attributes = match self.fs.attributes(ino).await {
             Ok(attributes) => attributes,
             Err(FsError::Stale) => return Ok(()),
             Err(error) => {
                 self.copied.insert(ino);
-                self.problem(&dir.join(format!("#{}", ino.0)), &format!("lost: {error}"));
+                self.problem(&dir.join(number), &format!("lost: {error}"));
                 return Ok(());
             }
         };
@@ -532,7 +536,7 @@ impl Salvage<'_> {
         let mut to = dir.join(OsStr::from_bytes(name.unwrap_or_default()));
         if name.is_none() || to.symlink_metadata().is_ok() {
             let mut numbered = name.unwrap_or_default().to_vec();
-            numbered.extend_from_slice(format!("#{}", ino.0).as_bytes());
+            numbered.extend_from_slice(number.as_bytes());
             to = dir.join(OsStr::from_bytes(&numbered));
         }
 

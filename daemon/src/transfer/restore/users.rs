@@ -61,6 +61,13 @@ impl Opened {
         Ok(())
     }
 
+    /// Fails if a program relies on one of the files with these inode numbers.
+    pub(in crate::transfer) async fn require_unused(&self, numbers: &BTreeSet<u64>) -> Outcome<()> {
+        let files = numbers.iter().map(|number| self.fs.inode_with(*number));
+        self.require_no_users(&files.collect(), BesidePrograms::Refuse)
+            .await
+    }
+
     /// Names each program once, with its first file.
     async fn list_users(&self, mut users: Vec<FileUser>) -> String {
         let mut seen = BTreeSet::new();
@@ -70,7 +77,7 @@ impl Opened {
         for user in users.iter().take(USERS_SHOWN) {
             let search = self.node.path_in(&self.name, user.ino, None);
             let path = timeout(PATH_TIME_MAX, search).await.ok().flatten();
-            let file = path.unwrap_or_else(|| format!("inode {}", user.ino.0));
+            let file = path.unwrap_or_else(|| format!("inode {}", self.fs.number_of(user.ino)));
             parts.push(user.describe(&file));
         }
         if users.len() > USERS_SHOWN {

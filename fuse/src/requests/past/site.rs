@@ -1,17 +1,18 @@
 //! Translates between the kernel's inodes and those of snapshots.
 //!
-//! Below `.snapshots`, the top byte of a number is the snapshot's slot. A later snapshot can get
-//! the same slot, so an inode's generation is the snapshot's number. A mount of one snapshot uses
-//! the true inode numbers.
+//! Below `.snapshots`, the top byte of a node is the snapshot's slot. A later snapshot can get the
+//! same slot, so an inode's generation is the snapshot's number. A mount of one snapshot uses the
+//! numbers of the live inodes.
 //!
 //! Invariant: a request reads the snapshot from which the kernel has got its inode, or fails.
 
 use crate::kernel::cached::{Answer, Moment};
-use crate::kernel::snapshot_nodes::{node_in, split};
+use crate::kernel::snapshot_nodes::{SnapshotSlot, node_in, split};
 use crate::requests::context::Context;
 use crate::requests::translate::errno;
 use cluster::Epoch;
 use cluster::config::{Revert, Snapshot, SnapshotPoint, Snapshots};
+use cluster::numbering::Numbering;
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
 use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(super) struct Site {
     pub(super) number: SnapshotPoint,
     /// The last revert, which decides about the contents too.
     pub(super) revert: Revert,
-    pub(super) slot: u8,
+    pub(super) slot: SnapshotSlot,
     pub(super) ino: Ino,
 }
 
@@ -59,12 +60,42 @@ pub(crate) struct Shown {
 }
 
 impl Context {
+    /// The node that the kernel means by a number.
+    pub(crate) fn node_of_request(&self, number: INodeNo) -> INodeNo {
+        // An upgrade gives later snapshots portable numbers while the mount runs.
+        if self.numbering() == Numbering::Plain
+            && self.fs.disk().snapshots().inode_numbers.numbering() == Numbering::Mixed
+        {
+            self.mount_state.note_numbering(Numbering::Mixed);
+        }
+        self.identity.node_with(number)
+    }
+
+    pub(crate) fn numbering(&self) -> Numbering {
+        self.mount_state.numbers().numbering()
+    }
+
+    fn slot_of(&self, snapshot: &Snapshot) -> SnapshotSlot {
+        // The disk can hear of a switch later than a new mount.
+        let is_marked = self.numbering() != Numbering::Portable
+            && self
+                .fs
+                .disk()
+                .snapshots()
+                .inode_numbers
+                .marks(snapshot.number);
+        SnapshotSlot {
+            number: snapshot.slot,
+            is_marked,
+        }
+    }
+
     /// Whether an inode is `.snapshots`, or belongs to a snapshot.
     pub(crate) fn is_past(&self, node: INodeNo) -> bool {
         if self.pinned.is_some() {
             self.identity.hidden(node).is_none()
         } else {
-            split(node).0 != 0
+            split(node).0.number != 0
         }
     }
 
@@ -85,7 +116,7 @@ impl Context {
             // The number comes from a file handle. The kernel compares the generations itself.
             None => all
                 .with_slots()
-                .find(|snapshot| snapshot.slot == split(node).0),
+                .find(|snapshot| self.slot_of(snapshot) == split(node).0),
         }
     }
 
@@ -94,7 +125,7 @@ impl Context {
             revert: self.fs.disk().last_revert(),
             view: self.fs.as_of(snapshot),
             number: snapshot.number,
-            slot: snapshot.slot,
+            slot: self.slot_of(snapshot),
             ino: self.fs.root(),
         }
     }
@@ -165,7 +196,7 @@ impl Context {
         if self.pinned.is_some() {
             self.identity.shown(ino)
         } else {
-            node_in(site.slot, ino)
+            self.identity.number(node_in(site.slot, ino))
         }
     }
 
@@ -232,8 +263,8 @@ impl Context {
                 looked_up: true,
                 ..Answer::default()
             };
-            self.cache
-                .record(start, shown.attributes.ino.0, answer, Duration::ZERO);
+            let node = self.identity.node_with(shown.attributes.ino);
+            self.cache.record(start, node.0, answer, Duration::ZERO);
         }
     }
 }

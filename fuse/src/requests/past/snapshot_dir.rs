@@ -6,7 +6,7 @@
 use super::Sink;
 use super::site::Shown;
 use crate::kernel::cached::{Moment, ReplyKind};
-use crate::kernel::snapshot_nodes::{SNAPSHOT_DIR, node_in};
+use crate::kernel::snapshot_nodes::SNAPSHOT_DIR;
 use crate::requests::context::Context;
 use crate::requests::names::entry_reply::EntryReply;
 use crate::requests::names::publish::Occasion;
@@ -190,7 +190,8 @@ impl Context {
                 self.show_root(snapshot).await.ok()
             };
             let shown = found.unwrap_or_else(|| {
-                self.stand_in(snapshot.number, node_in(snapshot.slot, root), kind)
+                let number = self.past_number(&self.root_of(snapshot), root);
+                self.stand_in(snapshot.number, number, kind)
             });
             if !pass_on(&snapshot.title.name, cookie(snapshot), shown) {
                 return;

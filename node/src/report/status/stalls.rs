@@ -584,7 +584,7 @@ impl Names<'_> {
 
     fn token(&self, object: ObjectId) -> String {
         let what = match object {
-            ObjectId::Inode(number) => format!("inode {number}"),
+            ObjectId::Inode(number) => format!("inode {}", self.config.inode_number(number)),
             ObjectId::Region(mirror, region) => {
                 format!("region {region} of mirror {}", MirrorId(mirror))
             }

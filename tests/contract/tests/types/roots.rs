@@ -65,6 +65,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::config::Placement.spreads",
     "cluster::config::Pool.reserves",
     "cluster::config::Snapshots.as_replica",
+    "cluster::config::Snapshots.inode_numbers",
     "cluster::config::Snapshots.lapses",
     "cluster::config::Snapshots.sites",
     "cluster::config::Snapshots.target_places",
@@ -145,6 +146,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::questions::SnapshotReply",
     "node::questions::TargetReply",
     "node::questions::TimersReply",
+    "node::questions::UnmountedReply",
     "node::questions::UsedReply",
     "node::questions::UsersReply",
     "daemon::transfer::orders::Route",
@@ -194,6 +196,7 @@ pub(crate) const UNPROMISED: &[&str] = &[
     "daemon::settings::disks::Places",
     "daemon::settings::listen::Place",
     // A daemon and its own processes run the same program.
+    "cluster::numbering::Numbering",
     "fuse::helper::orders::Action",
     "fuse::helper::orders::Inode",
     "fuse::helper::orders::Order",

@@ -5,8 +5,6 @@
 
 mod walk;
 
-pub(super) use walk::is_in_snapshots;
-
 use super::DaemonChoice;
 use super::quota::{self, Location, show_dir};
 use crate::show::progress::Bar;

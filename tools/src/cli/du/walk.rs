@@ -6,6 +6,7 @@
 //! - It opens each directory through its parent, so no path is too long for it.
 //! - Only a name that has vanished is left out without a report.
 
+use cluster::numbering::{Numbering, SNAPSHOT_DIR_KEY};
 use node::report::names::show_name;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxAttributes, StatxFlags, openat, statx,
@@ -22,9 +23,10 @@ const BLOCK_BYTES: u64 = 4096;
 /// `stx_blocks` counts sectors of 512 bytes.
 const SECTORS_PER_BLOCK: u64 = BLOCK_BYTES / 512;
 
-/// Whether an inode number belongs to `.snapshots`, or to something below it.
-pub(in crate::cli) fn is_in_snapshots(inode: u64) -> bool {
-    inode >> 56 != 0
+/// Whether an inode number is that of `.snapshots`.
+fn is_snapshot_dir(inode: u64) -> bool {
+    let mut all = Numbering::ALL.iter();
+    all.any(|numbering| numbering.number(SNAPSHOT_DIR_KEY) == inode)
 }
 
 /// Space, and the number of inodes that take it.
@@ -198,8 +200,7 @@ impl<O: Observer> Walk<'_, O> {
             self.observer.passed_mount(self.path(Some(name)));
             return None;
         }
-        let enters_snapshots = is_in_snapshots(found.stx_ino) && !is_in_snapshots(self.top.stx_ino);
-        (!enters_snapshots).then_some(found)
+        (!is_snapshot_dir(found.stx_ino)).then_some(found)
     }
 
     fn count(&mut self, found: &Statx) {

@@ -4,7 +4,6 @@
 use crate::cli::DaemonChoice;
 use crate::cli::send::ask;
 use daemon::control::transfer::Order;
-use fs::Ino;
 use node::failure::{Context, Outcome};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirEntryExt;
@@ -13,8 +12,8 @@ use std::path::Path;
 /// The most files in one request.
 const FILES_MAX: usize = 32_768;
 
-/// The files below a directory, without the directories. It follows no link.
-fn files_below(top: &Path) -> io::Result<Vec<Ino>> {
+/// The inode numbers below a directory, without the directories. It follows no link.
+fn files_below(top: &Path) -> io::Result<Vec<u64>> {
     let mut files = Vec::new();
     let mut dirs = vec![top.to_path_buf()];
     while let Some(dir) = dirs.pop() {
@@ -27,7 +26,7 @@ fn files_below(top: &Path) -> io::Result<Vec<Ino>> {
             if entry.file_type()?.is_dir() {
                 dirs.push(entry.path());
             } else {
-                files.push(Ino(entry.ino()));
+                files.push(entry.ino());
             }
         }
     }

@@ -364,7 +364,7 @@ impl<'a> Search<'a> {
                 }
                 None if at == ino => return Ok(None),
                 None => {
-                    names.push(format!("#{}", at.0).into_bytes());
+                    names.push(format!("#{}", self.fs.number_of(at)).into_bytes());
                     break;
                 }
             }

@@ -4,6 +4,7 @@
 use crate::common::*;
 use crate::disks::damage::look;
 use crate::disks::damaged_moves::Pair;
+use cluster::numbering::Numbering;
 use harness::baddisk::BadDisk;
 use harness::cluster::{RealCluster, run, sh};
 use std::collections::BTreeMap;
@@ -43,7 +44,8 @@ fn with_lost_leaf() -> Pair {
             .unwrap();
     }
     file.sync_all().unwrap();
-    let ino = file.metadata().unwrap().ino().to_le_bytes();
+    let number = file.metadata().unwrap().ino();
+    let ino = Numbering::Portable.key(number).to_le_bytes();
     drop(file);
 
     // An offline repair must see that the node without a disk has stopped.

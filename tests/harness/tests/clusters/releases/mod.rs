@@ -1,6 +1,7 @@
 //! Packages, upgrades, and what stays compatible with earlier releases.
 
 mod formats;
+mod inode_numbers;
 mod install;
 pub(crate) mod json_keys;
 pub(crate) mod packages;

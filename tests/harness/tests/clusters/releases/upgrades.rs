@@ -1,8 +1,10 @@
 //! Clusters that run an earlier release and this one together.
 
+use super::inode_numbers::Watchful;
 use crate::common::*;
 use crate::releases::packages::{built, on_machines, source};
 use harness::cluster::{RealCluster, sh};
+use std::path::Path;
 use tempfile::TempDir;
 
 const FIRST: &str = "f4a07dfc13ccf6462cac48e5f00b1b3eb6854d3e";
@@ -42,26 +44,40 @@ pub(crate) fn running(release: &str) -> (TempDir, RealCluster) {
     (installed, cluster)
 }
 
-/// Restarts each node with today's program. The programs of all nodes keep running, also those of
-/// the node that restarts.
-fn upgrade_under_programs(previous: &str, order: [usize; 3]) {
-    let (installed, cluster) = running(previous);
-    let load_dir = |node: usize, by: usize| cluster.mount(node).join(format!("by-{by}"));
-    let loads = order.map(|node| (node, Load::start(load_dir(node, node))));
+/// Restarts each node with today's program, and calls `after` with its number.
+pub(super) fn upgrade_each(
+    installed: &Path,
+    cluster: &RealCluster,
+    order: [usize; 3],
+    mut after: impl FnMut(usize),
+) {
     sh(
-        installed.path(),
+        installed,
         &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
     );
-
     for node in order {
-        pulsar(&cluster, node, &["restart"]);
+        pulsar(cluster, node, &["restart"]);
         cluster.wait_healthy();
+        after(node);
+    }
+}
+
+/// The programs of all nodes keep running, also those of the node that restarts.
+fn upgrade_under_programs(
+    (installed, cluster): &(TempDir, RealCluster),
+    order: [usize; 3],
+    mut after_each: impl FnMut(),
+) {
+    let load_dir = |node: usize, by: usize| cluster.mount(node).join(format!("by-{by}"));
+    let loads = order.map(|node| (node, Load::start(load_dir(node, node))));
+    upgrade_each(installed.path(), cluster, order, |node| {
         // Each step makes the pool grow, with daemons of both versions.
         sh(
             &cluster.mount(order[2]),
             &format!("fallocate -l 200M big-{node}; sync big-{node}"),
         );
-    }
+        after_each();
+    });
 
     for (node, load) in loads {
         let files = load.stop();
@@ -77,9 +93,14 @@ fn upgrade_under_programs(previous: &str, order: [usize; 3]) {
 #[test]
 #[ignore = "needs root, /dev/fuse and the history"]
 fn the_last_release_upgrades_under_programs() {
-    if let Some(previous) = release("last") {
-        upgrade_under_programs(&previous, [1, 2, 3]);
-    }
+    let Some(previous) = release("last") else {
+        return;
+    };
+    let old = running(&previous);
+    let cluster = &old.1;
+    let mut watchful = Watchful::start(cluster);
+    upgrade_under_programs(&old, [1, 2, 3], || watchful.continue_unaware(cluster));
+    watchful.add_snapshot(cluster);
 }
 
 #[test]
@@ -168,8 +189,8 @@ fn files_survive_a_second_attempt_to_upgrade() {
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_under_their_programs() {
     if let Some(previous) = release(VERSION_0_2) {
-        upgrade_under_programs(&previous, [1, 2, 3]);
-        upgrade_under_programs(&previous, [3, 2, 1]);
+        upgrade_under_programs(&running(&previous), [1, 2, 3], || ());
+        upgrade_under_programs(&running(&previous), [3, 2, 1], || ());
     }
 }
 

@@ -48,6 +48,66 @@ fn identities(root: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, u64, u32)> {
     found
 }
 
+/// The inode numbers in a tree, by path.
+pub(crate) fn numbers_below(root: &Path) -> BTreeMap<PathBuf, u64> {
+    let all = identities(root).into_iter();
+    all.map(|(path, identity)| (path, identity.0)).collect()
+}
+
+/// Lets each node make files below `tree`, until they lie in several mirrors. All of these fill
+/// from the same indexes.
+pub(crate) fn fill_from_all_nodes(cluster: &RealCluster) {
+    for node in 1..=3 {
+        let fill = format!(
+            "mkdir -p tree/{node}; for i in $(seq 50); do echo {node} $i >tree/{node}/$i; done"
+        );
+        sh(&cluster.mount(node), &fill);
+    }
+
+    let numbers = numbers_below(&cluster.mount(1).join("tree"));
+    let mirrors = BTreeSet::from_iter(numbers.values().map(|number| number >> 32));
+    assert!(mirrors.len() > 1, "{mirrors:?}");
+}
+
+/// Asserts that all nodes agree on the numbers in a tree, and that these stay distinct in 32 bits
+/// and exact in a double.
+pub(crate) fn assert_portable(cluster: &RealCluster, top: &str) {
+    let numbers = numbers_below(&cluster.mount(1).join(top));
+    let lower_halves = BTreeSet::from_iter(numbers.values().map(|number| *number as u32));
+    assert_eq!(lower_halves.len(), numbers.len(), "{top}");
+    assert!(numbers.values().all(|number| *number < 1 << 53), "{top}");
+    for node in [2, 3] {
+        assert_eq!(numbers_below(&cluster.mount(node).join(top)), numbers);
+    }
+}
+
+/// `cpio` keeps 32 bits, and Node.js a double. Both take files with one number for hard links.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn inode_numbers_suit_narrow_programs() {
+    let cluster = RealCluster::up(&Options::default());
+    fill_from_all_nodes(&cluster);
+    crate::common::pulsar(&cluster, 1, &["snapshot", "create", "dev@s"]);
+    assert_portable(&cluster, "tree");
+    assert_portable(&cluster, ".snapshots/s/tree");
+    let snapshot_dir = fs::metadata(cluster.mount(2).join(".snapshots")).expect("a directory");
+    assert!(snapshot_dir.ino() < 1 << 53);
+
+    // The commands name a file as `ls -i` does.
+    let path = cluster.mount(2).join("tree/3/7");
+    let file = File::open(&path).expect("a file");
+    file.lock().expect("a lock");
+    let locks = crate::common::pulsar(&cluster, 1, &["locks", "--json"]);
+    let locks: serde_json::Value = serde_json::from_str(&locks).expect("JSON");
+    let lock = &locks["locks"][0];
+    assert_eq!(lock["inode"], file.metadata().expect("attributes").ino());
+    assert_eq!(lock["path"], "/tree/3/7");
+
+    let old = cluster.mount(1).join(".snapshots/s/tree");
+    let limit = ["quota", "set", old.to_str().expect("text"), "--size", "1M"];
+    crate::common::refused(&cluster, 1, &limit, "is in a snapshot");
+}
+
 /// semantics.md: "Inode numbers, generations and birth times are the same on all nodes and after
 /// every restart."
 #[test]
