@@ -4,6 +4,7 @@
 The directories must show the same tree through two nodes. Each CHECK names a function below.
 """
 import ctypes
+import errno
 import fcntl
 import mmap
 import os
@@ -102,6 +103,68 @@ def write_after_store():
     assert pages[:6] == b"stWRed", pages[:6]
     pages.flush()
     assert open(f"{far}/file", "rb").read(6) == b"stWRed"
+
+
+def shared_stores():
+    """Another node's open gets the stores into a mapping, and so does the next holder of a lock."""
+    make("file", PAGE)
+    files = [os.open(path, os.O_RDWR) for path in ["file", f"{far}/file"]]
+    mappings = [mmap.mmap(file, 0) for file in files]
+    for turn in range(1, 11):
+        mappings[0][1] = turn
+        assert open(f"{far}/file", "rb").read(2)[1] == turn, f"a copy misses store {turn}"
+
+    for lock in [fcntl.flock, fcntl.lockf]:
+        for file, pages in [*zip(files, mappings)] * 10:
+            lock(file, fcntl.LOCK_EX)
+            pages[0] += 1
+            lock(file, fcntl.LOCK_UN)
+    assert open("file", "rb").read(1)[0] == 40
+
+
+def waiting_opens():
+    """An open for reading and writing waits until another node has synced or unmapped its stores."""
+
+    def waiter():
+        shell = subprocess.Popen(["sh", "-c", ': >"$1"; : <>"$0"', f"{far}/file", f"{far}/begun"])
+        while not os.path.exists("begun"):
+            time.sleep(0.1)
+        os.unlink("begun")
+        time.sleep(3)
+        assert shell.poll() is None, "the open does not wait"
+        return shell
+
+    make("file", PAGE)
+    pages = mapped("file", mmap.ACCESS_WRITE)
+    pages[0] = 1
+    shell = waiter()
+    assert open(f"{far}/file", "rb").read(1) == b"\1"
+    pages.flush()
+    assert shell.wait(50) == 0
+
+    pages[0] = 2
+    shell = waiter()
+    shell.terminate()
+    assert shell.wait(50) == -signal.SIGTERM
+    shell = waiter()
+    pages.close()
+    assert shell.wait(50) == 0
+
+
+def conflicting_stores():
+    """If two nodes have stored into one byte, the later one gets an error."""
+    make("file", PAGE)
+    first, second = [mapped(path, mmap.ACCESS_WRITE) for path in ["file", f"{far}/file"]]
+    first[0], second[0] = 1, 2
+    first.flush()
+    try:
+        second.flush()
+    except OSError as error:
+        assert error.errno == errno.EIO and open("file", "rb").read(1) == b"\1"
+        # The report of the loss ends with its file.
+        os.unlink("file")
+        return
+    raise AssertionError("the second store has replaced the first")
 
 
 def submit_one(file, opcode, data, offset, flags=0):

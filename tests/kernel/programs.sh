@@ -49,7 +49,7 @@ push_and_repack() {
 }
 
 for name in own_writes write_after_store asynchronous_writes asynchronous_ends lmdb moved_directories removed_files \
-    asynchronous_overwrites opposite_resizes writers_beside_write_back growing_log truncated_log; do
+    shared_stores waiting_opens asynchronous_overwrites opposite_resizes writers_beside_write_back growing_log truncated_log; do
     check $name calls.py "${mounts[@]}" $name
 done
 check inner_mounts inner_mounts.py "${mounts[@]}"
@@ -61,6 +61,8 @@ check git push_and_repack
 if dpkg --compare-versions "$(uname -r)" ge 6.9; then
     check crash env PULSAR="$pulsar" calls.py "${mounts[@]}" crash
 fi
+# This reports a loss, which the crash must not find.
+check conflicting_stores calls.py "${mounts[@]}" conflicting_stores
 # More jobs would delay the looks so much that their rounds would not count.
 check coherence coherence "${mounts[@]}" --rounds 1 --brief --jobs 1 --waiting-jobs 0
 # These come last, because they turn the setting `events` on.

@@ -354,3 +354,15 @@ fn a_pause_lets_nobody_share_stores() {
         || cluster.verb("resume", &[1]),
     );
 }
+
+/// The same checks run on older kernels.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn programs_of_two_nodes_share_stores() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
+    let checks = ["shared_stores", "waiting_opens", "conflicting_stores"];
+    super::kernels::calls(&cluster, &checks);
+}
