@@ -85,7 +85,7 @@ impl Node {
             .snapshots_of(fs)
             .tenancies
             .all()
-            .map(|tenancy| self.describe_tenancy(&config, tenancy))
+            .map(|tenancy| self.describe_tenancy(&config, fs, tenancy))
             .collect()
     }
 
@@ -97,7 +97,9 @@ impl Node {
             let own = self
                 .own_tenancies(&config, *id)
                 .filter(|own| own.standing != TenancyStanding::Held);
-            fenced.extend(own.map(|own| (info.name.clone(), self.describe_tenancy(&config, own))));
+            fenced.extend(
+                own.map(|own| (info.name.clone(), self.describe_tenancy(&config, *id, own))),
+            );
         }
         fenced
     }
@@ -115,7 +117,7 @@ impl Node {
             .filter(move |tenancy| tenancy.node == me)
     }
 
-    fn describe_tenancy(&self, config: &Config, tenancy: &Tenancy) -> TenancyStatus {
+    fn describe_tenancy(&self, config: &Config, fs: FsId, tenancy: &Tenancy) -> TenancyStatus {
         let Tenancy {
             node,
             dir,
@@ -127,7 +129,7 @@ impl Node {
         let is_here = node == self.cluster.local();
         let is_up = config.nodes.get(&node).is_some_and(|info| info.up);
         TenancyStatus {
-            dir: config.inode_number(dir),
+            dir: config.numbering_of(fs).number(dir),
             node: node_name(config, node),
             is_here,
             is_up,
@@ -282,7 +284,7 @@ impl Node {
             if !others.is_empty() {
                 return Ok(others
                     .into_iter()
-                    .map(|other| self.describe_tenancy(&config, other))
+                    .map(|other| self.describe_tenancy(&config, id, other))
                     .collect());
             }
 
