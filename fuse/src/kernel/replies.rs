@@ -193,6 +193,11 @@ impl RepliesInFlight {
         self.changing > 0 || self.sent.iter().any(|s| matches!(s.kind, Kind::Change(_)))
     }
 
+    /// Whether a change is in flight.
+    pub(crate) fn has_running_change(&self) -> bool {
+        self.changing > 0
+    }
+
     /// The reply to one of our probe threads: the version, and whether that is still valid.
     pub(crate) fn asked(&self, thread: u32) -> Option<(u64, bool)> {
         self.sent.iter().find_map(|s| match s.kind {

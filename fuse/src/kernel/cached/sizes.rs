@@ -166,6 +166,14 @@ impl KernelCache {
         });
     }
 
+    /// Whether the daemon works on a change of a file. `is_changing` also counts the last change of
+    /// a thread that has made no request since.
+    pub(crate) fn has_running_change(&self, ino: u64) -> bool {
+        let shard = self.shard(ino).lock();
+        let replies = shard.get(&ino).and_then(|inode| inode.replies());
+        replies.is_some_and(|replies| replies.has_running_change())
+    }
+
     /// Uses a file's record. Returns `None` if no handle can write to the file.
     pub(crate) fn sizes<T>(&self, ino: u64, act: impl FnOnce(&mut Sizes) -> T) -> Option<T> {
         let mut shard = self.shard(ino).lock();

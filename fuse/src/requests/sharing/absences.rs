@@ -91,7 +91,7 @@ enum Stores {
 impl Context {
     /// Records that a process has opened a file to run it.
     pub(crate) fn note_run(&self, file: &Attributes, handle: FileHandle, process: u32) {
-        let version = if self.cache.is_changing(file.ino.0) {
+        let version = if self.cache.has_running_change(file.ino.0) {
             Run::ANY_VERSION
         } else {
             file.data_version

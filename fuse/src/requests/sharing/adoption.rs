@@ -120,7 +120,7 @@ impl Context {
     /// Returns false if the daemon cannot ask the kernel.
     async fn look_after_changes(&self, file: Ino) -> bool {
         while !self.invalidator.look(file.0).await {
-            if !self.cache.is_changing(file.0) {
+            if !self.cache.has_running_change(file.0) {
                 return false;
             }
             sleep(POLL_INTERVAL).await;
@@ -143,21 +143,19 @@ impl Context {
     /// Lets asynchronous writes replace the bytes at the ends from before `size`. An append that
     /// has begun at one of those holds the inode's lock, so none is left once that was free.
     async fn outwait_appends(&self, file: Ino, size: u64) {
-        let has_ends = |sizes: &mut Sizes| sizes.has_recent_end_below(size);
-        if self.cache.sizes(file.0, has_ends) != Some(true) {
-            return;
-        }
+        let is_recent = |sizes: &mut Sizes| sizes.has_recent_end_below(size);
+        let has_ends = || self.cache.sizes(file.0, is_recent) == Some(true);
 
-        // The holder of the lock may wait for the sender. The ends then merely expire later.
+        // The holder of the lock may wait for the sender. The ends expire by themselves too.
         let began = Instant::now();
-        let is_busy = async {
-            while !self.cache.is_changing(file.0) && began.elapsed() < PATIENCE {
+        let is_useless = async {
+            while has_ends() && !self.cache.has_running_change(file.0) {
                 sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            () = is_busy => {}
+            () = is_useless => {}
             synced = self.sync_through_mount(file.0) => {
                 if synced.is_ok() {
                     self.cache.sizes(file.0, |sizes| sizes.forget_ends(size, began));
