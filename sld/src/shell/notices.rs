@@ -25,8 +25,8 @@ use crate::api::{DiskError, NodeSet, ObjectId};
 use crate::calls::{Cause, waiting_for};
 use cluster::calls::Calls;
 use cluster::{
-    BoxFuture, Channel, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Transport, VecMap,
-    View,
+    BoxFuture, Channel, Cluster, Epoch, Incarnation, Message, NodeId, Peer, Receiver, Transport,
+    VecMap, View,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -156,6 +156,11 @@ impl Notices {
                 }
             }
         })
+    }
+
+    /// The epoch whose members a question would reach now. A disk adopts it only later.
+    pub fn epoch(&self) -> Epoch {
+        self.node.cluster.view().borrow().epoch()
     }
 
     /// Runs this node's handlers for a notice.

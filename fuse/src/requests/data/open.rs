@@ -170,7 +170,7 @@ impl Context {
         let needs_twins = self.writes_pages(flags) && !self.mappings.may_be_mapped(node);
         let handle = self.handles.open(node, writes, flags.0);
         self.mappings
-            .opened(node, handle, || self.fs.disk().epoch());
+            .opened(node, handle, || self.epoch_of_questions());
         if flags.0 & FOR_EXEC != 0 {
             self.note_run(attributes, handle, actor.process);
         }

@@ -23,6 +23,7 @@ pub(crate) use opens::{Opener, WithoutWriters};
 pub(crate) use sizes::Followed;
 
 use super::context::Context;
+use cluster::Epoch;
 use cluster::config::Level;
 use fs::{FsError, Ino};
 use sld::{FileUse, NodeSet, Question, Storer};
@@ -74,13 +75,24 @@ impl Context {
         self.notices.is_some() && self.fs.disk().level() >= Level::GUARDS
     }
 
+    /// The epoch whose members a question would reach now.
+    pub(crate) fn epoch_of_questions(&self) -> Epoch {
+        let notices = self.notices.as_ref();
+        notices.map_or_else(Epoch::default, |notices| notices.epoch())
+    }
+
     /// Whether only one node at a time may store into the mappings of a file.
     pub(crate) fn guards_mappings(&self) -> bool {
         self.can_ask() && !(self.shares_mappings)()
     }
 
     /// Asks the other mounts of this node, and those of other nodes.
-    pub(crate) async fn ask(&self, ino: Ino, question: Question, nodes: NodeSet) -> Result<FileUse, FsError> {
+    pub(crate) async fn ask(
+        &self,
+        ino: Ino,
+        question: Question,
+        nodes: NodeSet,
+    ) -> Result<FileUse, FsError> {
         let mut all = FileUse::default();
         for sibling in self.siblings.others(self.id) {
             all = all.join(sibling.answer(ino, question, NodeSet::NONE).await);

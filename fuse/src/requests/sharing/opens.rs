@@ -116,7 +116,7 @@ impl Context {
         loop {
             let _opening = self.handles.users.begin_open(file.0, access);
             let start = self.cache.begin();
-            let epoch = self.fs.disk().epoch();
+            let epoch = (access == Access::ReadsAndWrites).then(|| self.epoch_of_questions());
             let opened = self
                 .open_found(opener.thread, opener.actor, file, flags)
                 .await?;
@@ -146,7 +146,7 @@ impl Context {
                     };
                     // A node that has returned meanwhile has got no question, and may have missed
                     // this open in its own.
-                    if self.fs.disk().epoch() != epoch {
+                    if epoch.is_some_and(|epoch| epoch != self.epoch_of_questions()) {
                         continue;
                     }
                     unclaimed.claim();
