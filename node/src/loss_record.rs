@@ -46,6 +46,8 @@ pub(crate) struct LossRecord {
     blocklist: OnceLock<Weak<dyn Blocklist>>,
     /// The file systems and inodes of recorded losses that mounts are about to report again.
     pub(crate) inherited: Mutex<Vec<(LostInodes, crate::report::losses::Cause)>>,
+    /// How the previous daemon has ended, and the incarnation that has taken over its mounts.
+    pub(crate) succession: Mutex<Option<(crate::report::losses::Cause, cluster::Incarnation)>>,
 }
 
 /// The name of a file system, and inodes in it.

@@ -59,7 +59,7 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
     let found = inherited.iter().find(|((name, _), _)| name == fs);
     let earlier = found.map(|(_, cause)| *cause);
     drop(inherited);
-    let cause = earlier.unwrap_or_else(|| present_cause(node, fs));
+    let cause = earlier.unwrap_or_else(|| cause_of_lost_locks(node, fs));
 
     // `status` shows only a node's last loss, and a doubt must not hide an earlier one there.
     let mut is_unproved = !cause.has_reverted() && !node.losses.has_proved_loss();
@@ -235,6 +235,20 @@ fn present_cause(node: &Node, fs: &str) -> Cause {
     }
 }
 
+/// A mount finds the programs that others have overtaken only after it has continued.
+fn cause_of_lost_locks(node: &Node, fs: &str) -> Cause {
+    let cause = present_cause(node, fs);
+    let succession = *node.losses.succession.lock();
+    match succession {
+        Some((earlier, life)) if cause == Cause::CutOff && life == own_life(node) => earlier,
+        _ => cause,
+    }
+}
+
+fn own_life(node: &Node) -> cluster::Incarnation {
+    node.config().life_of(node.cluster().local()).1
+}
+
 /// A loss that happens at this moment.
 pub(crate) fn loss_now(node: &Node, cause: Cause, fs: &str, files: &[Ino]) -> Loss {
     let files = files.iter().map(|ino| LostFile {
@@ -257,6 +271,7 @@ impl<'a> Inherited<'a> {
     pub fn new(node: &'a Node, fs: &str, inodes: BTreeSet<u64>, cause: Cause) -> Self {
         let loss = (fs.to_owned(), inodes);
         node.losses.inherited.lock().push((loss.clone(), cause));
+        *node.losses.succession.lock() = Some((cause, own_life(node)));
         Inherited {
             record: &node.losses,
             loss,

@@ -105,6 +105,8 @@ fn overwritten_programs_are_stopped_and_reported() {
         pulsar(&cluster, 3, &["losses"]).contains(&name)
     });
 
+    assert!(pulsar(&cluster, 3, &["losses"]).contains("crash"));
+
     // A reader would give the old program its pages.
     let refused = fs::read(&near).expect_err("the program still runs");
     assert_eq!(refused.raw_os_error(), Some(EIO));
@@ -113,7 +115,7 @@ fn overwritten_programs_are_stopped_and_reported() {
     soon("the new program runs", || {
         Command::new(&near).status().is_ok_and(|end| end.success())
     });
-    assert!(!pulsar(&cluster, 3, &["losses"]).contains("sleep"));
+    assert!(!pulsar(&cluster, 3, &["losses"]).contains("/sleep"));
     stop(bystander);
 }
 
