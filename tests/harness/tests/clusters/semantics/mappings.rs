@@ -1046,13 +1046,16 @@ fn full_cluster(names: &[impl AsRef<str>]) -> (RealCluster, PathBuf) {
 }
 
 /// semantics.md: "Stores that a program has already made may exceed a quota."
+///
+/// The job reads the holes first, so that no request comes between its stores.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn stores_beyond_a_quota_stop_their_program() {
     const JOB: &str = "
 import mmap, os, sys
 file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT); os.ftruncate(file, 64 << 20)
-pages = mmap.mmap(file, 0); pages[:4 << 20] = b'x' * (4 << 20); pages.flush()
+pages = mmap.mmap(file, 0); assert pages[:4 << 20] == bytes(4 << 20)
+pages[:4 << 20] = b'x' * (4 << 20); pages.flush()
 assert os.pread(file, 5, 32 << 20) == bytes(5) == open(sys.argv[1], 'rb').read()[-5:]
 pages[0] = ord('y'); pages.flush(); os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
 pages[48 << 20] = 1";
