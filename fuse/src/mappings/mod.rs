@@ -218,7 +218,7 @@ impl Mappings {
 
     /// Whether the kernel may have pages with data that only it knows.
     pub(crate) fn may_have_dirty_pages(&self, node: u64, cache: &KernelCache) -> bool {
-        self.may_be_mapped(node) && cache.has_pages(node)
+        self.may_be_mapped(node) && cache.may_map_pages(node)
     }
 
     pub(crate) fn has_twins(&self, node: u64) -> bool {
@@ -375,6 +375,27 @@ impl Mappings {
 mod tests {
     use super::*;
     use crate::handles::Handles;
+    use crate::kernel::cached::Answer;
+    use std::time::Duration;
+
+    /// The purge writes them back, but another node's open must not return before that.
+    #[test]
+    fn pages_stay_dirty_during_their_purge() {
+        let cache = KernelCache::new(Arc::default());
+        let found = Answer {
+            looked_up: true,
+            version: Some(1),
+            ..Answer::default()
+        };
+        cache.record(cache.begin(), 7, found, Duration::ZERO);
+        let mappings = Mappings::new(Arc::default());
+        let handle = Handles::default().open(7, true, nix::libc::O_RDWR);
+        mappings.opened(7, handle, Epoch::default);
+        cache.record_pages(cache.begin(), 7, 1, 1);
+
+        cache.purge_with(7, || assert!(mappings.may_have_dirty_pages(7, &cache)));
+        assert!(!mappings.may_have_dirty_pages(7, &cache));
+    }
 
     #[test]
     fn read_write_handles_allow_shared_mappings() {
