@@ -200,7 +200,7 @@ impl Context {
         self.loss_guard.make_space(self.fs.disk()).await;
         let generation = contents.then(|| self.cache.generation(ino.0).unwrap_or(0));
         let author = self.loss_guard.admit(source, ino, generation).await?;
-        if self.unguarded.has_files() {
+        if self.may_be_overtaken() {
             let program = author.program().map(|program| Program(program.0));
             Box::pin(self.judge_before_change(ino, program)).await;
         }

@@ -88,7 +88,7 @@ impl Context {
 
     /// The mount has refused mapped pages of a file, or has lost its disk. That is a loss like
     /// those of a cut-off.
-    fn drop_writeback(&self, ino: Ino) {
+    pub(crate) fn drop_writeback(&self, ino: Ino) {
         let generation = self.cache.generation(ino.0).unwrap_or(0);
         if self.loss_guard.drop_pages(ino, generation) {
             self.fs.disk().inherit_losses(&[ino.object()]);

@@ -47,10 +47,6 @@ impl Unguarded {
         }
     }
 
-    pub(crate) fn has_files(&self) -> bool {
-        self.has_files.load(SeqCst)
-    }
-
     /// Returns false if the file is left from an earlier absence.
     fn add(&self, node: u64, after: Epoch) -> bool {
         let mut files = self.files.lock();
@@ -172,8 +168,18 @@ impl Context {
         }
     }
 
+    /// Whether a change must call `judge_before_change`.
+    pub(crate) fn may_be_overtaken(&self) -> bool {
+        (self.lifetime)().is_zero() || self.unguarded.has_files.load(SeqCst)
+    }
+
     /// Call this without a token, before a program changes an inode.
     pub(crate) async fn judge_before_change(&self, ino: Ino, program: Option<Program>) {
+        // Without its lease, the node may have yet to learn of its death. No token comes before.
+        if (self.lifetime)().is_zero() {
+            let _ = self.fs.attributes(ino).await;
+        }
+
         for file in self.unguarded.all() {
             let is_own = |program| self.loss_guard.losses().is_holder(program, file);
             if file == ino || self.has_stores(file.0) && program.is_some_and(is_own) {
@@ -207,7 +213,7 @@ impl Context {
         }
 
         if others.runs || is_contested && self.has_stores(file.0) {
-            self.stop_writers(file);
+            self.stop_writers(file, &others);
         } else if is_contested && stores == Stores::MayHide {
             return;
         }
@@ -239,8 +245,9 @@ impl Context {
         Ok(others)
     }
 
-    /// Treats the programs of a file as if they had lost a lock on it.
-    fn stop_writers(&self, file: Ino) {
+    /// Beside a rival that still runs, the programs of a file fare as if they had lost its lock.
+    /// Otherwise they lose only that file.
+    fn stop_writers(&self, file: Ino, others: &FileUse) {
         let spoiled = self.loss_guard.spoiled_of(file.0);
         let mut writers = self.handles.all();
         writers.retain(|(handle, node)| {
@@ -252,7 +259,11 @@ impl Context {
 
         let mappers = self.loss_guard.mappers_of(file).into_iter();
         let held = Vec::from_iter(mappers.map(|(handle, pid)| (handle, LostLock::new(file, pid))));
-        self.loss_guard.lose_locks(&[file].into(), &held);
+        if others.runs || others.can_store {
+            self.loss_guard.lose_locks(&[file].into(), &held);
+        } else {
+            self.drop_writeback(file);
+        }
         self.purge_lost_pages(file);
 
         let mut lost = Vec::from_iter(held.into_iter().map(|(_, lock)| lock));

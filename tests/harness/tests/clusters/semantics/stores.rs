@@ -267,14 +267,12 @@ for line in sys.stdin:
         answer.trim().to_owned()
     }
 
-    /// Checks that the program is reported, can change nothing, and ends at its next store.
+    /// Checks that the program is reported, and ends at its next store.
     fn assert_stopped(&mut self, cluster: &RealCluster) {
         let name = format!("process {}", self.0.id());
         soon("the loss names the program", || {
             pulsar(cluster, 3, &["losses"]).contains(&name)
         });
-        let change = "os.mkdir(sys.argv[1] + '.new')";
-        assert_eq!(self.run(change), libc::EIO.to_string());
         soon("the mapping fails", || self.run("page[9] = 9").is_empty());
         assert_eq!(self.0.wait().expect("it ends").signal(), Some(libc::SIGBUS));
     }
@@ -318,6 +316,9 @@ fn overtake(cluster: &RealCluster, leave: impl Fn(), come_back: impl Fn()) {
     assert_eq!(fs::read(path(2, "read")).expect("a read")[0], 1);
     come_back();
 
+    // The mount judges the file before it admits this, because the stores may guard other files.
+    let change = "os.mkdir(sys.argv[1] + '.new')";
+    assert_eq!(held.run(change), libc::EIO.to_string());
     for overtaken in [held, changed, hidden] {
         overtaken.assert_stopped(cluster);
     }
