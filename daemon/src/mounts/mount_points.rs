@@ -5,21 +5,22 @@
 //!
 //! Invariants:
 //! - A durable record precedes each flag, and Pulsar clears no flag without one.
+//! - A record goes only when its flag is gone. It finds its directory even below a renamed parent.
 //! - `mount` holds a lock on its record. So the daemon finds those of commands that were killed.
 //! - A flag that cannot be set fails nothing.
 
 use linux::fstab::{self, Line};
-use linux::mounts;
+use linux::{file_handle, mounts};
 use node::Node;
 use rustix::fs::{
     CWD, Dir, IFlags, Mode, OFlags, ResolveFlags, ioctl_getflags, ioctl_setflags, openat2,
 };
 use rustix::mount::{OpenTreeFlags, open_tree};
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::Duration;
@@ -27,9 +28,79 @@ use std::time::Duration;
 /// How soon the daemon follows a change of fstab.
 const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 
-/// The records of one node. Each is a file with the path of a directory.
+/// The records of one node. Each is a file.
 #[derive(Clone, Debug)]
 pub struct MountPoints(PathBuf);
+
+/// A directory that may have the flag. Its file has these fields, separated by zeros.
+#[derive(Debug)]
+struct Record {
+    dir: PathBuf,
+    /// Where the directory's own file system is mounted.
+    top: PathBuf,
+    /// Empty if that file system has no handles.
+    handle: Vec<u8>,
+}
+
+impl Record {
+    fn new(dir: &Path, bare: &OwnedFd) -> io::Result<Record> {
+        let table = mounts::all()?;
+        let parent = mounts::local_parent(&table, dir).ok_or(io::ErrorKind::NotFound)?;
+        // A daemon in a container may get a handle that it cannot open.
+        let is_usable = |handle: &Vec<u8>| file_handle::open_directory(bare, handle).is_ok();
+        let handle = file_handle::of(bare).ok().filter(is_usable);
+        Ok(Record {
+            dir: dir.to_owned(),
+            top: parent.dir.clone(),
+            handle: handle.unwrap_or_default(),
+        })
+    }
+
+    fn read(path: &Path) -> io::Result<Record> {
+        let bytes = fs::read(path)?;
+        let mut fields = bytes.splitn(3, |byte| *byte == 0);
+        let mut next = || fields.next().unwrap_or_default();
+        Ok(Record {
+            dir: OsStr::from_bytes(next()).into(),
+            top: OsStr::from_bytes(next()).into(),
+            handle: next().to_vec(),
+        })
+    }
+
+    fn write(&self, path: &Path) -> io::Result<()> {
+        let [dir, top] = [&self.dir, &self.top].map(|path| path.as_os_str().as_bytes());
+        linux::files::replace(path, &[dir, top, &self.handle].join(&0), 0o600)
+    }
+
+    /// Whether the path no longer leads to the directory.
+    fn has_moved(&self) -> bool {
+        !self.handle.is_empty()
+            && match open_bare(&self.dir) {
+                Ok(Some(bare)) => file_handle::of(&bare).is_ok_and(|now| now != self.handle),
+                Ok(None) => false,
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            }
+    }
+
+    /// Opens the directory wherever it is. `None` if it was removed.
+    fn open(&self) -> io::Result<Option<OwnedFd>> {
+        use io::ErrorKind::{NotFound, StaleNetworkFileHandle};
+        let opened = if self.handle.is_empty() {
+            open_bare(&self.dir)
+        } else {
+            let table = mounts::all()?;
+            if mounts::local_parent(&table, &self.dir).is_none_or(|parent| parent.dir != self.top) {
+                let text = format!("its file system is not mounted on {:?}", self.top);
+                return Err(io::Error::other(text));
+            }
+            file_handle::open_directory(File::open(&self.top)?, &self.handle).map(Some)
+        };
+        match opened {
+            Err(error) if [NotFound, StaleNetworkFileHandle].contains(&error.kind()) => Ok(None),
+            opened => opened,
+        }
+    }
+}
 
 /// Protects a directory for as long as `mount` waits.
 #[derive(Debug)]
@@ -42,6 +113,7 @@ pub struct Awaited {
 impl Drop for Awaited {
     fn drop(&mut self) {
         self.lock = None;
+        // After a failure the record stays. The daemon then tries again, and reports the error.
         if fstab::read().is_ok_and(|lines| !is_listed(&lines, &self.dir)) {
             let _ = self.records.release(&self.dir);
         }
@@ -82,6 +154,13 @@ fn mounted_at_boot(line: &Line) -> Option<PathBuf> {
     }
 }
 
+/// Like `mounted_at_boot`, with the handle of the directory that has this path now.
+fn identity_at_boot(line: &Line) -> Option<(PathBuf, Option<Vec<u8>>)> {
+    let dir = mounted_at_boot(line)?;
+    let bare = open_bare(&dir).ok()??;
+    Some((dir, file_handle::of(bare).ok()))
+}
+
 fn is_listed(lines: &[Line], dir: &Path) -> bool {
     let is_plain = |line: &Line| line.dir == dir && !line.has("noauto");
     lines.iter().any(is_plain) || lines.iter().filter_map(mounted_at_boot).any(|at| at == dir)
@@ -115,12 +194,18 @@ impl MountPoints {
         };
         let flags = ioctl_getflags(&bare)?;
         let path = self.record_of(dir);
+        if path.exists() && Record::read(&path)?.has_moved() {
+            self.release(dir)?;
+            if path.exists() {
+                return Ok(None);
+            }
+        }
         if !path.exists() {
             if flags.contains(IFlags::IMMUTABLE) || !is_empty(&bare)? {
                 return Ok(None);
             }
             fs::create_dir_all(&self.0)?;
-            linux::files::replace(&path, dir.as_os_str().as_bytes(), 0o600)?;
+            Record::new(dir, &bare)?.write(&path)?;
         }
 
         let record = File::open(&path)?;
@@ -142,40 +227,47 @@ impl MountPoints {
             locked => locked?,
         }
 
-        match open_bare(dir) {
-            Ok(Some(bare)) => {
-                let flags = ioctl_getflags(&bare)?;
-                if flags.contains(IFlags::IMMUTABLE) {
-                    ioctl_setflags(&bare, flags - IFlags::IMMUTABLE)?;
-                }
+        if let Some(bare) = Record::read(&path)?.open()? {
+            let flags = ioctl_getflags(&bare)?;
+            if flags.contains(IFlags::IMMUTABLE) {
+                ioctl_setflags(&bare, flags - IFlags::IMMUTABLE)?;
             }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
         }
         fs::remove_file(path)
     }
 
-    /// Clears the flags of all directories but those of these lines. One failure does not prevent
-    /// the others.
+    /// Clears the flags of all directories that these lines do not lead to. One failure does not
+    /// prevent the others.
     ///
     /// # Errors
-    /// The last failure, with its directory.
+    /// All failures, each with its directory.
     pub fn release_except(&self, lines: &[Line]) -> io::Result<()> {
-        let mut result = Ok(());
-        for record in linux::look::list(&self.0)? {
-            let Ok(text) = fs::read(record.path()) else {
-                continue;
-            };
-            let dir = PathBuf::from(OsString::from_vec(text));
-            if !is_listed(lines, &dir)
-                && let Err(error) = self.release(&dir)
+        let mut failures = Vec::new();
+        for file in linux::look::list(&self.0)? {
+            let path = file.path();
+            let result = Record::read(&path).and_then(|record| {
+                let dir = &record.dir;
+                if is_listed(lines, dir) && !record.has_moved() {
+                    return Ok(());
+                }
+                self.release(dir).map_err(|error| {
+                    io::Error::new(error.kind(), format!("{error}; run 'chattr -i' on {dir:?}"))
+                })
+            });
+            // A `mount` may have released it meanwhile.
+            if let Err(error) = result
                 && error.kind() != io::ErrorKind::NotFound
             {
-                let text = format!("{error}; run 'chattr -i' on {dir:?}");
-                result = Err(io::Error::new(error.kind(), text));
+                failures.push(format!("{error} (the record is {path:?})"));
             }
         }
-        result
+
+        failures.sort();
+        if failures.is_empty() {
+            Ok(())
+        } else {
+            Err(io::Error::other(failures.join("; ")))
+        }
     }
 
     fn protect_listed(&self, lines: &[Line]) {
@@ -189,21 +281,33 @@ impl MountPoints {
     /// Keeps the flags in step with fstab, for the file systems of a node's cluster.
     pub(crate) async fn follow_fstab(self, node: Weak<Node>) {
         let mut protected = Vec::new();
+        let mut last_failure = None;
         while let Some(config) = node.upgrade().map(|node| node.config()) {
             let records = self.clone();
             let mut known = protected.clone();
             let step = move || {
-                let mut lines = fstab::read()?;
-                let _ = records.release_except(&lines);
+                let mut lines = match fstab::read() {
+                    Ok(lines) => lines,
+                    Err(error) => return (known, Some(format!("cannot read fstab: {error}"))),
+                };
+                let released = records.release_except(&lines);
                 lines.retain(|line| config.filesystems.values().any(|fs| fs.name == line.fs));
-                if lines != known {
+
+                // A directory can take the place of one that has moved away.
+                let wanted = Vec::from_iter(lines.iter().filter_map(identity_at_boot));
+                if wanted != known {
                     records.protect_listed(&lines);
-                    known = lines;
+                    known = wanted;
                 }
-                io::Result::Ok(known)
+                (known, released.err().map(|error| error.to_string()))
             };
-            if let Ok(Ok(lines)) = tokio::task::spawn_blocking(step).await {
-                protected = lines;
+
+            if let Ok((known, failure)) = tokio::task::spawn_blocking(step).await {
+                protected = known;
+                if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
+                    tracing::warn!(%error, "a mount point may stay immutable");
+                }
+                last_failure = failure;
             }
             tokio::time::sleep(FOLLOW_EVERY).await;
         }
@@ -244,5 +348,46 @@ mod tests {
         assert_eq!(while_listed, [false, true, true]);
         assert_eq!(while_awaited, [true, false, true]);
         assert_eq!(writable(), [true; 3]);
+    }
+
+    /// The daemon may see the old path empty, or a new directory there.
+    #[test]
+    #[ignore = "needs root"]
+    fn renamed_parents_keep_no_flag() {
+        let top = tempfile::tempdir_in("/var/tmp").unwrap();
+        let [dir, first, second] = ["up/mnt", "1/mnt", "2/mnt"].map(|path| top.path().join(path));
+        let lines = fstab::parse(format!("a {} pulsarfs", dir.display()).as_bytes());
+        let records = MountPoints::of(top.path());
+        let accepts = |dir: &Path| tempfile::tempfile_in(dir).is_ok();
+        let protect_and_move = |to: &Path| {
+            fs::create_dir_all(&dir).unwrap();
+            records.protect_listed(&lines);
+            fs::rename(dir.parent().unwrap(), to.parent().unwrap()).unwrap();
+            accepts(to)
+        };
+
+        let at_first = [protect_and_move(&first), protect_and_move(&second)];
+        records.release_except(&lines).unwrap();
+        assert_eq!(at_first, [false; 2]);
+        assert!(accepts(&first) && accepts(&second));
+        assert!(linux::look::list(&records.0).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_failed_release_keeps_its_record() {
+        let top = tempfile::tempdir().unwrap();
+        let records = MountPoints::of(top.path());
+        let record = Record {
+            dir: top.path().join("disk/mnt"),
+            top: top.path().join("disk"),
+            handle: vec![1, 0, 0, 0, 7],
+        };
+        let path = records.record_of(&record.dir);
+        fs::create_dir(&records.0).unwrap();
+        record.write(&path).unwrap();
+
+        let error = records.release_except(&[]).unwrap_err().to_string();
+        assert!(error.contains("not mounted") && error.contains("disk/mnt"));
+        assert_eq!(Record::read(&path).unwrap().handle, record.handle);
     }
 }

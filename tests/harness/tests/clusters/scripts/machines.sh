@@ -96,7 +96,7 @@ finish() {
     remove_groups .
     # The machines end without an uninstallation, so their mount points are still immutable.
     for record in root?/var/lib/pulsar/mount-points/*; do
-        [ ! -f "$record" ] || chattr -i "${record%%/*}$(cat "$record")"
+        [ ! -f "$record" ] || chattr -i "${record%%/*}$(head -zn 1 "$record" | tr -d '\0')"
     done
     exit $status
 }
