@@ -19,6 +19,9 @@ pub const BATCH: usize = 64;
 const AGAIN_MAX: u32 = 8;
 /// The cookie after `.` and `..`, where the names of a directory begin.
 pub const AFTER_DOTS: u64 = 2;
+/// The cookie after a directory's last name. No name has a later position. So a listing ends there,
+/// as on ext4, and does not show a file again that has got another name since.
+const END: u64 = i64::MAX as u64;
 
 /// A directory entry in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +142,8 @@ impl FileSystem {
                 continue;
             }
 
+            let last = listed.iter().rposition(|(_, entry)| entry.is_some());
+            let last = last.filter(|_| is_last);
             for (index, (next, entry)) in listed.iter().enumerate() {
                 position = *next;
                 let Some(entry) = entry else {
@@ -155,7 +160,7 @@ impl FileSystem {
                     name: entry.name.clone(),
                     generation: entry.generation,
                     kind: attributes.map_or(entry.kind, |attributes| attributes.kind),
-                    next_cookie: *next,
+                    next_cookie: if Some(index) == last { END } else { *next },
                     attributes,
                 };
                 if !sink(shown) {

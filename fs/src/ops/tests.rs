@@ -463,6 +463,36 @@ async fn changing_directories_are_listed_completely() {
     assert_clean(&fs).await;
 }
 
+/// semantics.md: "New names can come before or after that position, but none follows the last one."
+#[tokio::test]
+async fn a_listing_ends_with_its_last_name() {
+    let fs = fresh(&[1024]).await;
+    let root = fs.root();
+    let list = async |cookie| {
+        let mut cookies = Vec::new();
+        let mut sink = |entry: DirEntry| {
+            cookies.push(entry.next_cookie);
+            true
+        };
+        fs.read_directory(root, cookie, &mut sink, Detail::Names)
+            .await
+            .unwrap();
+        cookies
+    };
+
+    fs.make(&ROOT, root, b"0", NewNode::File, 0o644)
+        .await
+        .unwrap();
+    let end = *list(0).await.last().unwrap();
+    for number in 0..200 {
+        let [old, new] = [number, number + 1].map(|number| number.to_string().into_bytes());
+        fs.rename(&ROOT, root, &old, root, &new, RenameFlags::Replace)
+            .await
+            .unwrap();
+        assert!(list(end).await.is_empty());
+    }
+}
+
 /// Many tasks work on few names at the same time. Their order is random, but nothing may be lost,
 /// leaked or damaged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
