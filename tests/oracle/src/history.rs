@@ -7,25 +7,32 @@
 //! remove, look up and list names. Times are values of one counter, so "A ended before B began" is
 //! exact, whatever the clocks show.
 //!
-//! Calls that Linux does not make atomic are not checked as if they were:
-//! - A listing is checked name by name. Each name must have existed, or been missing, at *some*
-//!   moment of the listing. So a name that moves meanwhile can appear twice, under both names, or
-//!   not at all. POSIX allows that.
-//! - `link` and `lstat` look a name up at one moment, and use the inode at another. `rename` can
-//!   find before it calls the file system that both names lead to one file with several names, or
-//!   that their kinds do not match.
+//! Calls that Linux does not make atomic are not checked as if they were. These hold on ext4 too:
+//! - `link` and `lstat` look a name up at one moment, and use the inode at another.
 //! - A read through the page cache uses a read-only descriptor, and is checked page by page. On
 //!   every file system, the kernel takes no lock against writers there. Each page must be as it was
 //!   at some moment of the read. If the file grows by a hole meanwhile, the zeros at the end of a
 //!   page can be younger than the rest. The length must match the size of the file at some moment.
 //!   All other reads are atomic.
 //! - Such a read can stop between two pages if the file was longer at one moment and shorter at
-//!   another. With FUSE it can stop anywhere between the two sizes if a write or `fallocate` runs
-//!   on the same node. The kernel then extends its file size to the end of that call. For an
-//!   append, it computes that end from the size that it has cached. That size can be older than the
-//!   read. So beside an append, the read can reach an earlier size plus the length of the append.
-//! - With FUSE, such a read can also find zeros where a `fallocate` on the same node creates them.
-//!   The kernel then also zeroes its own pages, perhaps over newer data from another node.
+//!   another.
+//!
+//! These come from the kernel's side of FUSE, which decides them without a request:
+//! - `rename` looks its names up one after the other, under a lock that binds only its own node. It
+//!   can then find that both lead to one file with several names (`vfs_rename`), or that their
+//!   kinds do not match (`may_delete`).
+//! - A call with a path can fail with `ESTALE` and have no effect, if its inode disappears twice.
+//!   The kernel repeats a call only once (`retry_estale`).
+//! - A cached read can stop anywhere between two sizes if a write or `fallocate` runs on the same
+//!   node. The kernel then extends its file size to the end of that call
+//!   (`fuse_write_update_attr`). For an append, it computes that end from the size that it has
+//!   cached (`generic_write_checks`). That size can be older than the read. So beside an append,
+//!   the read can reach an earlier size plus the length of the append.
+//! - A cached read can also find zeros where a `fallocate` on the same node creates them. The
+//!   kernel zeroes its own pages after the reply, perhaps over newer data from another node
+//!   (`fuse_file_fallocate`).
+//!
+//! Faults allow more:
 //! - A call may or may not have taken effect if it failed with an error that a fault excuses, or if
 //!   its client died.
 //!
@@ -869,11 +876,6 @@ enum What {
         key: usize,
         stat: Stat,
     },
-    /// A name in a listing, or its absence.
-    Listed {
-        path: String,
-        kind: Option<FileKind>,
-    },
     /// The length of a read: it ends at the end of the file, or is complete.
     Length {
         slot: u8,
@@ -935,22 +937,6 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
             None,
         ) => return vec![],
         (Op::Fsync { .. } | Op::FsyncDir { .. }, None) => return vec![],
-        (Op::Readdir { path }, Some(Ok(Reply::Names(names)))) => {
-            let listed = NAMES.iter().map(|name| {
-                let kind = names.iter().find(|(n, _)| n == name).map(|(_, kind)| *kind);
-                let ways = vec![way(vec![What::Listed {
-                    path: format!("{path}/{name}"),
-                    kind,
-                }])];
-                Call {
-                    begun,
-                    ended,
-                    must,
-                    ways,
-                }
-            });
-            return listed.collect();
-        }
         (Op::Open { path, how, .. }, outcome) => {
             ways = vec![way(vec![What::Make {
                 path: path.clone(),
@@ -1113,7 +1099,7 @@ impl State {
         let sized = matches!(right.kind, FileKind::File | FileKind::Symlink);
         right.kind == got.kind
             && (right.mode, right.uid, right.gid) == (got.mode, got.uid, got.gid)
-            && (right.kind == FileKind::Dir || right.nlink == got.nlink)
+            && right.nlink == got.nlink
             && (!sized || right.size == got.size)
             && self.bind(right.ino, got.ino)
     }
@@ -1218,14 +1204,6 @@ impl Posix {
                             && state.bound.get(&ino).is_none_or(|real| *real == stat.ino)
                     }
                 }
-            }
-            What::Listed { path, kind } => {
-                let there = state
-                    .oracle
-                    .find(path)
-                    .ok()
-                    .and_then(|ino| state.oracle.attributes(ino));
-                there.map(|t| t.kind) == *kind
             }
             What::Length { slot, len, wanted } => {
                 let right = state.oracle.run(act.client, &Op::Fstat { slot: *slot });

@@ -53,10 +53,7 @@ impl Comparer {
         same(right.kind == got.kind, "kind")?;
         same(right.mode == got.mode, "mode")?;
         same((right.uid, right.gid) == (got.uid, got.gid), "owner")?;
-        same(
-            right.kind == FileKind::Dir || right.nlink == got.nlink,
-            "nlink",
-        )?;
+        same(right.nlink == got.nlink, "nlink")?;
 
         let sized = matches!(right.kind, FileKind::File | FileKind::Symlink);
         same(!sized || right.size == got.size, "size")?;

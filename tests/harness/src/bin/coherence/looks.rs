@@ -85,7 +85,8 @@ pub(crate) const FILLING: [&str; 11] = [
 ];
 
 /// The kernel answers some looks from cached pages without asking the file system, so they promise
-/// nothing. Returns the variant that asks first for those, and the look itself for all others.
+/// nothing: a load from a present page runs no code of the kernel, and `fuse_splice_read` skips the
+/// attributes. Returns the variant that asks first for those, and the look itself for all others.
 pub(crate) fn truth(look: &str) -> &str {
     match look {
         "mapped-before:load" => "mapped-before:stat",
@@ -155,8 +156,6 @@ fn stat(m: fs::Metadata) -> Observation {
     let nlink = m.nlink();
     let size = m.size();
 
-    // A directory's link count is not reliable.
-    let nlink = if m.is_dir() { 0 } else { nlink };
     format!(
         "ino {} mode {mode:o} nlink {nlink} {}:{} size {size} mtime {mtime:?} ctime {ctime:?}",
         m.ino(),
