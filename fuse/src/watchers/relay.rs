@@ -60,6 +60,8 @@ pub(super) struct Relay {
     pace: Pace,
     /// The events that wait in `pace` are due at this time.
     period_ends: Instant,
+    /// When the record of the last watched `close` has arrived.
+    last_close: Option<Instant>,
     echo: Option<Echo>,
     /// Whether the last call of the echo has succeeded.
     can_echo: bool,
@@ -85,6 +87,7 @@ impl Relay {
             unsure: Unsure::default(),
             pace: Pace::default(),
             period_ends: Instant::now(),
+            last_close: None,
             echo: None,
             can_echo: false,
             repair,
@@ -253,6 +256,9 @@ impl Relay {
             return;
         }
         self.repair.note_change(writer);
+        if matches!(record.change, Change::Close { .. }) {
+            self.last_close = self.last_close.max(Some(arrived));
+        }
 
         let mut report = Report {
             at: time_of(&record, arrived),
@@ -314,6 +320,7 @@ impl Relay {
 
     /// Returns the inodes whose events have failed, or `None` if the echo does not work.
     async fn raise(&mut self, events: Vec<Event>, watches: &Watches) -> Option<Vec<File>> {
+        let watches = &self.with_scanners(&events, watches).await;
         let mut result = self.try_raise(events.clone(), watches).await;
         if let Err(Refusal::NoProcess(_)) = result {
             // Only a call shows that somebody has killed the process.
@@ -335,6 +342,24 @@ impl Relay {
             }
         }
         Some(missed)
+    }
+
+    /// A table that has each program for which `fanotify` would open the files of these events.
+    /// An outdated one may lack a new such program, which would get an error for a stand-in.
+    async fn with_scanners(&self, events: &[Event], watches: &Watches) -> Watches {
+        let closes = events
+            .iter()
+            .any(|event| matches!(event, Event::Close { .. }));
+        if let Some(time) = self
+            .last_close
+            .filter(|_| closes && !watches.gets_descriptors())
+        {
+            let later = self.scans.await_covering(time).await;
+            if later.gets_descriptors() {
+                return later;
+            }
+        }
+        watches.clone()
     }
 
     async fn try_raise(

@@ -92,6 +92,15 @@ impl Scans {
         }
     }
 
+    /// Like `covering`, but waits for a scan that has to rest first.
+    pub(super) async fn await_covering(&self, time: Instant) -> Watches {
+        if self.try_covering(time).is_none() {
+            let mut last = self.last.clone();
+            let _ = last.wait_for(|scan| scan.began >= Some(time)).await;
+        }
+        self.outdated()
+    }
+
     pub(super) fn outdated(&self) -> Watches {
         self.last.borrow().watches.outdated()
     }
@@ -114,9 +123,10 @@ async fn scan_on_demand(
 
         let start = Instant::now();
         let mut scanner = idle_scanner.take().unwrap_or_else(|| Scanner::new(device));
+        let numbering = probe.numbers.numbering();
         let scanning = tokio::task::spawn_blocking(move || {
             let before = processor_time();
-            let watches = scanner.scan();
+            let watches = scanner.scan(numbering);
             (scanner, watches, processor_time().saturating_sub(before))
         });
         let Ok((scanner, watches, cost)) = scanning.await else {
