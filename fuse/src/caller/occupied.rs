@@ -95,6 +95,10 @@ impl Occupied {
         !self.is_complete || self.names.contains(name)
     }
 
+    pub(crate) fn paths(&self) -> &HashSet<PathBuf> {
+        &self.paths
+    }
+
     /// The paths of the directories in which a name is in use. Returns `None` if processes that the
     /// daemon cannot see may use it anywhere.
     pub(crate) fn parents_of(&self, name: &[u8]) -> Option<HashSet<&Path>> {

@@ -221,10 +221,7 @@ impl<'a> Batch<'a> {
         }
 
         // A directory that has moved on takes its programs along.
-        if let Some(directory) = directory {
-            self.connect(directory).await;
-        }
-        true
+        !self.view.stays_held(entry).await
     }
 
     /// Whether the kernel may have an inode at a name that `holders` lacks.

@@ -6,8 +6,8 @@ use super::event::Inode;
 use crate::event_state::call::{Entry, Node};
 use crate::event_state::echoes::Echoes;
 use crate::kernel::cached::{Moment, ReplyKind};
-use crate::mount::hidden_names::{CHILD, OLD_CHILD};
 use crate::requests::context::Context;
+use crate::requests::names::follow::NO_THREAD;
 use crate::requests::names::publish::Occasion;
 use fs::{Attributes, FileSystem, FsError, Ino};
 use fuser::{FileAttr, INodeNo};
@@ -101,13 +101,16 @@ impl View {
 
     /// Turns a path that begins at node 1 into one that is relative to the file system's root.
     pub(super) fn below_root<'a>(&self, path: &'a Path) -> Option<&'a Path> {
-        let path = path.strip_prefix("/").ok()?;
-        if self.0.identity.hidden(INodeNo::ROOT).is_none() {
-            return Some(path);
-        }
-        path.strip_prefix(CHILD)
-            .or(path.strip_prefix(OLD_CHILD))
-            .ok()
+        self.0.below_root(path)
+    }
+
+    /// Lets the directories in use leave their wrong names beside an entry. Returns whether another
+    /// directory than its target may still have its name.
+    pub(super) async fn stays_held(&self, entry: &Entry) -> bool {
+        let parent = entry.directory.number;
+        self.0.await_moves(NO_THREAD, INodeNo(parent)).await;
+        let holder = self.0.cache.names().tree.holder((parent, &entry.name));
+        holder.is_some_and(|holder| Some(holder.node) != entry.target.map(|node| node.number))
     }
 
     /// Tells `status` that a watcher has got only hints in place of an event.

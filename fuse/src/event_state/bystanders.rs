@@ -9,13 +9,15 @@ use fs::{Attributes, FileKind};
 use std::time::Duration;
 
 impl Echoes {
-    /// Call this before the kernel gets true attributes, or a name for them.
+    /// Call this before the kernel gets true attributes, or a name for them. `last_place` says
+    /// where it has the inode so far.
     pub(crate) fn note_reply(
         &self,
         thread: u32,
         number: u64,
         sent: &Attributes,
         place: Option<HashedName>,
+        last_place: impl FnOnce() -> Option<HashedName>,
     ) {
         let Some(mut tables) = self.tables_if_used() else {
             return;
@@ -32,6 +34,13 @@ impl Echoes {
                 generation: sent.generation,
                 kind: sent.kind,
             };
+            // If a directory comes back to a name, it must count as a new holder there.
+            if node.is_directory()
+                && let Some(left) = last_place().filter(|last| *last != place)
+                && tables.holders.get(left).is_some_and(|old| old.node == node)
+            {
+                tables.holders.remove(left);
+            }
             tables.holders.note(place, node);
         }
     }

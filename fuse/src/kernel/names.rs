@@ -12,16 +12,21 @@
 //! - A name can change only after this node has given up its inode's token. From then on it is a
 //!   *suspect*. A missing name has no inode, and always is one.
 //!
-//! Excludes: which replies are outdated (`cached`), and the wait at a barrier
-//! (`requests::names::name_barrier`).
+//! Excludes: which replies are outdated (`cached`), the expired names of directories (`tree`), and
+//! the wait at a barrier (`requests::names::name_barrier`).
+
+pub(crate) mod departures;
+pub(crate) mod tree;
 
 use crate::mount_state::{CachedName, MountState, Slot};
+use departures::Departures;
 use foldhash::{HashMap, HashSet};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tree::Tree;
 
 /// A thread has processed its reply after this time, even on an overloaded machine. The kernel
 /// counts a lifetime from then on, in ticks of up to 10 ms.
@@ -135,6 +140,8 @@ pub(crate) struct Names {
     directories: HashMap<u64, Directory>,
     /// The directories and names that lead to each inode.
     places: HashMap<u64, SmallVec<(u64, Name), 1>>,
+    pub(crate) tree: Tree,
+    pub(crate) departures: Departures,
     last: Event,
     mount_state: Arc<MountState>,
 }
@@ -142,6 +149,7 @@ pub(crate) struct Names {
 impl Names {
     pub(crate) fn new(mount_state: Arc<MountState>) -> Names {
         Names {
+            tree: Tree::new(mount_state.clone()),
             mount_state,
             ..Names::default()
         }
@@ -156,6 +164,11 @@ impl Names {
         self.directories
             .get(&directory)
             .is_some_and(Directory::is_shut)
+    }
+
+    /// Whether threads must ask for a directory's attributes, and so pass its barriers.
+    pub(crate) fn has_barrier(&self, directory: u64) -> bool {
+        self.is_shut(directory) || self.tree.is_shut(directory)
     }
 
     /// Whether the kernel may get new names in a directory.
@@ -270,6 +283,28 @@ impl Names {
         }
     }
 
+    /// Records a rename in the tree. See [`Tree::rename`].
+    pub(crate) fn move_links(
+        &mut self,
+        places: [(u64, &[u8]); 2],
+        moved: [Option<u64>; 2],
+        is_calm: impl Fn(u64) -> bool,
+    ) -> [Option<u64>; 2] {
+        let when = (Instant::now(), self.next_event());
+        self.tree.rename(when, places, moved, is_calm)
+    }
+
+    /// Call this after `Tree::tell` with a name that may be outdated already. If that moves a
+    /// directory, this shuts the barrier of its new parent, and returns true.
+    pub(crate) fn doubt_move(&mut self, parent: u64, node: u64) -> bool {
+        let has_moved = self.tree.places_of(node).len() > 1;
+        if has_moved {
+            let event = self.next_event();
+            self.tree.shut(Instant::now(), parent, event);
+        }
+        has_moved
+    }
+
     /// Makes a name a suspect.
     pub(crate) fn suspect(&mut self, (directory, name): (u64, &[u8])) {
         if let Some(within) = self.directories.get_mut(&directory) {
@@ -311,6 +346,7 @@ impl Names {
             }
         }
         let event = self.next_event();
+        self.tree.revoke(now, node, event);
         if let Some(within) = self.directories.get_mut(&node) {
             within.revoke(now, event);
         }
@@ -330,6 +366,7 @@ impl Names {
     /// Anything may have changed.
     pub(crate) fn revoke_all(&mut self) {
         let event = self.next_event();
+        self.tree.revoke_all(Instant::now(), event);
         for within in self.directories.values_mut() {
             within.suspects = within.records.keys().cloned().collect();
             within.shut = event;
@@ -352,6 +389,7 @@ impl Names {
         }
 
         self.directories.remove(&node);
+        self.tree.forget(node);
     }
 
     /// Forgets the names that have expired, and the directories that need no entry.
@@ -384,6 +422,8 @@ impl Names {
             self.remove(directory, &name);
         }
 
+        self.departures.sweep(now);
+        self.tree.shrink();
         self.places.shrink_to(4 * self.places.len());
         self.directories.shrink_to(4 * self.directories.len());
     }
@@ -490,6 +530,7 @@ impl Names {
             self.tell(now, (directory, &name), target, LIFETIME_MAX, true);
             self.mount_state.erase_name(Some(slot));
         }
+        self.tree.revive(generation);
         self.revoke_all();
     }
 }

@@ -45,16 +45,27 @@ impl Superblock {
     /// # Errors
     /// `ResourceBusy` if the superblock of a loop device is read-only.
     pub(crate) fn mount(&self) -> io::Result<OwnedFd> {
+        self.mount_with(&self.labels)
+    }
+
+    /// Like `mount`, but accepts a read-only superblock.
+    pub(crate) fn mount_to_read(&self) -> io::Result<OwnedFd> {
+        match self.mount() {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                self.mount_with(&format!("ro,{}", self.labels))
+            }
+            mounted => mounted,
+        }
+    }
+
+    fn mount_with(&self, data: &str) -> io::Result<OwnedFd> {
         let options = MountOptions::default();
         match &self.key {
-            Key::LoopDevice(path) => configure(
-                MOUNT_TYPES[0],
-                &path.to_string_lossy(),
-                &self.labels,
-                &options,
-            ),
+            Key::LoopDevice(path) => {
+                configure(MOUNT_TYPES[0], &path.to_string_lossy(), data, &options)
+            }
             Key::Connection(fuse) => {
-                let data = format!("fd={},{}", fuse.as_raw_fd(), self.labels);
+                let data = format!("fd={},{data}", fuse.as_raw_fd());
                 configure(MOUNT_TYPES[1], "pulsar", &data, &options)
             }
         }

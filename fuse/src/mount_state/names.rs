@@ -15,6 +15,8 @@ const FURTHER: u8 = 16;
 /// The bytes of a name that its first slot holds, and that each further one holds.
 const FIRST_BYTES: usize = 16;
 const FURTHER_BYTES: usize = 32;
+/// This bit in a first slot marks a link of `kernel::names::tree`, which never expires.
+const IS_LINK: u64 = 1 << 17;
 /// The longest name has this many slots.
 const CHAIN_MAX: usize = 9;
 
@@ -35,6 +37,14 @@ fn pack(bytes: &[u8]) -> [u64; 4] {
 
 impl MountState {
     pub(crate) fn note_name(&self, cached: &CachedName<'_>) -> Option<Slot> {
+        self.note_chain(cached, 0)
+    }
+
+    pub(crate) fn note_link(&self, cached: &CachedName<'_>) -> Option<Slot> {
+        self.note_chain(cached, IS_LINK)
+    }
+
+    fn note_chain(&self, cached: &CachedName<'_>, mark: u64) -> Option<Slot> {
         let link = |kind: u8, next: Option<Slot>| {
             u64::from(kind) | next.map_or(0, |slot| u64::from(slot.0.get()) << 32)
         };
@@ -47,7 +57,7 @@ impl MountState {
         let [a, b, ..] = pack(first);
 
         self.add([
-            link(FIRST, next) | facts,
+            link(FIRST, next) | facts | mark,
             cached.directory,
             cached.node,
             a,
@@ -75,6 +85,14 @@ impl MountState {
     }
 
     pub(crate) fn names(&self) -> Vec<(Slot, CachedName<'static>)> {
+        self.chains(0)
+    }
+
+    pub(crate) fn links(&self) -> Vec<(Slot, CachedName<'static>)> {
+        self.chains(IS_LINK)
+    }
+
+    fn chains(&self, mark: u64) -> Vec<(Slot, CachedName<'static>)> {
         let decode = |(slot, [head, directory, node, a, b]): (Slot, Words)| {
             let rest = self
                 .chain(Some(slot))
@@ -99,7 +117,7 @@ impl MountState {
         self.slots
             .iter()
             .flat_map(used)
-            .filter(|(_, words)| words[0] as u8 == FIRST)
+            .filter(|(_, words)| words[0] as u8 == FIRST && words[0] & IS_LINK == mark)
             .map(decode)
             .collect()
     }

@@ -191,6 +191,9 @@ impl Server {
             }
             cx.revive(predecessor)
         });
+        if begun.is_some() {
+            cx.learn_links();
+        }
         upkeep::start(&cx, &self.fs, &self.mounts);
         crate::watchers::start(&cx);
         session::start(cx, fuse, begun, threads, directory, stop)

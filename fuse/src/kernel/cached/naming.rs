@@ -26,6 +26,23 @@ impl Drop for Renaming<'_> {
     }
 }
 
+/// Guard for a running rename, which may take directories from their names.
+#[derive(Debug)]
+pub(crate) struct Departing<'a> {
+    cache: &'a KernelCache,
+    places: &'a [Place<'a>],
+    pub(crate) has_moved: bool,
+}
+
+impl Drop for Departing<'_> {
+    fn drop(&mut self) {
+        let mut names = self.cache.names();
+        for place in self.places {
+            names.departures.end(Instant::now(), *place, self.has_moved);
+        }
+    }
+}
+
 impl KernelCache {
     pub(crate) fn names(&self) -> MutexGuard<'_, Names> {
         self.names.lock()
@@ -50,6 +67,18 @@ impl KernelCache {
     ) -> Duration {
         let mut names = self.names();
         let now = Instant::now();
+        let is_suspect = target == Target::MISSING || !self.is_undisturbed(start, target.node);
+        // A rename of this kernel may have overtaken the reply, which then moves nothing back.
+        let is_overtaken = names.departures.has_left(place, target)
+            && names.tree.holder(place).is_none()
+            && !self.is_undisturbed(start, place.0);
+        if target.is_directory && !is_overtaken {
+            names.tree.tell(place, target, is_suspect);
+        }
+        if target != Target::MISSING {
+            names.departures.replace(now, place, target.node);
+        }
+
         if ttl.is_zero() || !names.admits(now, place.0) || !self.is_undisturbed(start, place.0) {
             // The next daemon would revive an expired record, and take this name for the wrong one.
             if names
@@ -61,7 +90,6 @@ impl KernelCache {
             return Duration::ZERO;
         }
 
-        let is_suspect = target == Target::MISSING || !self.is_undisturbed(start, target.node);
         names.tell(now, place, target, ttl, is_suspect);
         ttl
     }
@@ -77,6 +105,21 @@ impl KernelCache {
             }
         }
         Renaming(self, [from.0, to.0])
+    }
+
+    /// Hold this guard while a thread moves the inodes at these names, until just before the reply.
+    pub(crate) fn depart<'a>(&'a self, thread: u32, places: &'a [Place<'a>]) -> Departing<'a> {
+        let mut names = self.names();
+        for place in places {
+            if let Some(directory) = names.tree.holder(*place) {
+                names.departures.begin(*place, directory, thread);
+            }
+        }
+        Departing {
+            cache: self,
+            places,
+            has_moved: false,
+        }
     }
 
     /// Records a rename, upon whose reply the kernel moves its names with their lifetimes. `moved`
@@ -116,6 +159,12 @@ impl KernelCache {
             }
         }
 
-        invalid
+        for (place, node) in [(to, moved[0]), (from, moved[1])] {
+            if let Some(node) = node {
+                names.departures.replace(Instant::now(), place, node);
+            }
+        }
+        let shut = names.move_links(places, moved, |node| self.is_undisturbed(start, node));
+        [0, 1].map(|side| invalid[side].or(shut[side]))
     }
 }

@@ -1,6 +1,7 @@
 //! Answers LOOKUP and FORGET, by which the kernel gets and drops inodes, and READLINK.
 
 use super::entry_reply::EntryReply;
+use super::inner_mounts::Kept;
 use super::publish::Occasion;
 use crate::kernel::cached::ReplyKind;
 use crate::requests::context::Context;
@@ -8,9 +9,10 @@ use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::errno;
 use fs::{FsError, Ino, meters};
-use fuser::{INodeNo, ReplyData, ReplyEntry, Request};
+use fuser::{Errno, INodeNo, ReplyData, ReplyEntry, Request};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use tokio::time::Instant;
 
 impl Fuse {
     pub(crate) fn lookup(
@@ -20,6 +22,11 @@ impl Fuse {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
+        if parent == INodeNo::ROOT
+            && let Some(node) = self.context.tripwires.named(name.as_bytes())
+        {
+            return self.tripwire(request, node).lookup(reply);
+        }
         if let Some(hidden) = self.context.identity.hidden(parent) {
             return hidden.lookup(&self.context.identity, name.as_bytes(), reply);
         }
@@ -43,7 +50,23 @@ impl Fuse {
             }
 
             let _looking = cx.cache.look_in(parent.0);
+            let arrived = Instant::now();
             let result = cx.find(thread, dir, &name).await;
+            match cx
+                .keep_name((thread, arrived), (parent.0, &name), &result)
+                .await
+            {
+                Some(Kept::Old(old)) => {
+                    let uncached = Occasion {
+                        may_cache: false,
+                        ..nameless
+                    };
+                    return Box::pin(cx.entry(uncached, Ok(old), reply)).await;
+                }
+                Some(Kept::Refused) => return reply.error(Errno::EINTR),
+                None => {}
+            }
+
             match cx.beside_renames(thread, parent, &name, result).await {
                 Ok(found) => {
                     cx.make_way(&found, parent, &name).await;

@@ -5,6 +5,8 @@
 
 mod create;
 pub(crate) mod entry_reply;
+pub(crate) mod follow;
+mod inner_mounts;
 mod kept;
 mod lookup;
 pub(crate) mod moved_directories;

@@ -8,12 +8,10 @@
 //! From Linux 6.18 on, the daemon first makes the kernel forget a directory that nobody uses. Any
 //! other directory is *displaced*. Its `rename` fails once, and the kernel restarts the call. The
 //! retry asks for the attributes of the new parent before it takes a lock. That request waits while
-//! one of the daemon's threads looks the directory up.
+//! `pulsar-helper` looks the directory up.
 //!
-//! Invariant: the daemon drops no name, so working directories and inner mounts stay intact.
-//!
-//! Excludes: threads that the daemon cannot see (`syscall`), and a call whose two names are both
-//! displaced. The kernel restarts a call only once.
+//! Excludes: the old name (`inner_mounts`), threads that the daemon cannot see (`syscall`), and a
+//! call whose two names are both displaced. The kernel restarts a call only once.
 
 use crate::caller::Thread;
 use crate::kernel::hashed_name::HashedName;
@@ -23,8 +21,8 @@ use crate::requests::upcalls::MountUpcalls;
 use fs::{Attributes, FileKind};
 use fuser::INodeNo;
 use lru::LruCache;
-use nix::errno::Errno;
 use parking_lot::Mutex;
+use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -57,6 +55,8 @@ pub(crate) struct Displaced {
     nodes: Mutex<LruCache<u64, ()>>,
     /// A thread has one for each displaced directory on its paths.
     retries: Mutex<Vec<Retry>>,
+    /// The task that has this lock may move entries (`follow`).
+    pub(super) mover: tokio::sync::Mutex<()>,
 }
 
 impl Default for Displaced {
@@ -64,6 +64,7 @@ impl Default for Displaced {
         Displaced {
             nodes: Mutex::new(LruCache::unbounded()),
             retries: Mutex::default(),
+            mover: tokio::sync::Mutex::default(),
         }
     }
 }
@@ -185,28 +186,16 @@ impl Context {
         }
 
         let followed = async {
-            while self.look_up_displaced(&retry).await == Err(Errno::ESTALE) {
+            loop {
+                match self.look_up_through_mount(retry.parent, &retry.name).await {
+                    Ok(()) => break,
+                    Err(error) if error.kind() == ErrorKind::StaleNetworkFileHandle => {}
+                    Err(_) => return,
+                }
                 sleep(AGAIN).await;
             }
+            self.displaced.nodes.lock().pop(&retry.node);
         };
         let _ = timeout(FOLLOW_MAX, followed).await;
-    }
-
-    async fn look_up_displaced(&self, retry: &Retry) -> nix::Result<()> {
-        let parent = retry.parent.0;
-        let generation = if self.identity.is_root(retry.parent) {
-            0
-        } else {
-            self.cache.generation(parent).ok_or(Errno::ENOENT)?
-        };
-
-        let probe = self.invalidator.probe();
-        let name = retry.name.clone();
-        let looked_up = self
-            .notifier
-            .run(move |_| probe.look_up(parent, generation, &name));
-        looked_up.await.unwrap_or(Err(Errno::EAGAIN))?;
-        self.displaced.nodes.lock().pop(&retry.node);
-        Ok(())
     }
 }

@@ -79,7 +79,7 @@ fn last_expiry<'a>(names: impl Iterator<Item = &'a Wrong>) -> Instant {
 }
 
 /// Waits for a check. Returns false if the thread uses no further name, and so needs no check.
-async fn wait_for(thread: u32, mut check: Check) -> bool {
+pub(super) async fn wait_for(thread: u32, mut check: Check) -> bool {
     if timeout_at(check.since + BLOCKED, check.over.changed())
         .await
         .is_ok()
@@ -96,7 +96,7 @@ async fn wait_for(thread: u32, mut check: Check) -> bool {
 
 impl Context {
     /// Returns when the thread can use no name in the directory that is wrong now.
-    pub(crate) async fn pass_name_barrier(self: &Arc<Self>, thread: u32, directory: INodeNo) {
+    pub(super) async fn pass_name_barrier(self: &Arc<Self>, thread: u32, directory: INodeNo) {
         let arrival = self.cache.names().last();
         loop {
             let name_barrier = self.cache.names().name_barrier(directory.0, arrival);

@@ -11,6 +11,7 @@ use crate::kernel::hashed_name::HashedName;
 use crate::kernel::names::{LIFETIME_MAX, Target};
 use crate::requests::context::Context;
 use crate::requests::translate::errno;
+use crate::requests::upcalls::MountUpcalls;
 use fs::{Attributes, FileKind, FsError};
 use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyCreate};
 use std::sync::Arc;
@@ -136,8 +137,9 @@ impl Context {
             how,
         };
 
+        let last_place = || self.cache.name_of(node);
         self.echoes
-            .note_reply(thread, node, attributes, answer.found);
+            .note_reply(thread, node, attributes, answer.found, last_place);
         let for_attributes = if must_ask { Duration::ZERO } else { lease };
         let lifetime = self.cache.record(start, node, answer, for_attributes);
 
@@ -158,6 +160,14 @@ impl Context {
             }
             None => Duration::ZERO,
         };
+
+        // The directory may have moved on since the look-up, and the barrier may have opened again.
+        if let Some((parent, _)) = place.filter(|_| is_directory)
+            && !self.cache.is_undisturbed(start, node)
+            && self.cache.names().doubt_move(parent.0, node)
+        {
+            self.changed(self.identity.ino(parent).0);
+        }
 
         Published {
             attributes: shown,

@@ -51,7 +51,10 @@ impl Fuse {
             RMDIR,
             changes(parent, reply),
             |cx, start, thread, change| {
-                if let Err(error) = cx.spare_snapshot_dir(parent, &name).await {
+                let spared = cx.spare_snapshot_dir(parent, &name).await;
+                if let Err(error) =
+                    spared.and_then(|()| cx.refuse_old_name(thread, (parent.0, &name)))
+                {
                     return reply.error(errno(&error));
                 }
                 let _changing = cx.change_name(parent, &name);
@@ -77,7 +80,10 @@ impl Context {
     ) {
         self.overtake(parent, thread);
         if result.is_ok() {
-            self.cache.names().remove(parent.0, name);
+            let mut names = self.cache.names();
+            names.remove(parent.0, name);
+            names.tree.remove((parent.0, name));
+            drop(names);
             self.note_own_event(parent, name, None);
         }
     }

@@ -65,6 +65,7 @@ impl Context {
     ) -> Result<(), FsError> {
         for (directory, name) in places {
             self.spare_snapshot_dir(directory, name).await?;
+            self.refuse_old_name(caller.pid, (directory.0, name))?;
         }
 
         let [(from, name), (to, new_name)] =
@@ -79,12 +80,15 @@ impl Context {
         let places = places.map(|(directory, name)| (directory.0, name));
         let [old_place, new_place] = places;
         let _changing = self.cache.change_names(old_place, new_place);
+        let sides = if flags == RenameFlags::Exchange { 2 } else { 1 };
+        let mut departing = self.cache.depart(caller.pid, &places[..sides]);
         self.keep_if_held();
         let renaming = self
             .fs
             .rename_returning(&caller, from, name, to, new_name, flags);
         let renamed = self.by_name(caller.pid, renaming).await;
         let renamed = change.finish(renamed).await?;
+        departing.has_moved = true;
 
         // The kernel moves its name even if both names have come to lead to one inode.
         let node = |ino: Option<Ino>| ino.map_or(NO_NODE, |ino| self.identity.node(ino));

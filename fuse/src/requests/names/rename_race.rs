@@ -216,8 +216,11 @@ impl Context {
             .chain(cached)
             .any(is_confusing);
 
+        // The kernel has a directory at one name only. If that is this one, `ESTALE` would drop it
+        // with all mounts below it.
+        let may_be_mistaken = async || !is_directory || !Thread(thread).confirms_name().await;
         match self.renames.looked_up(thread, found, node) {
-            None if is_confused && Thread(thread).renames().await => {
+            None if is_confused && Thread(thread).renames().await && may_be_mistaken().await => {
                 self.renames.restart(thread, directory, found);
                 self.changed(self.ino(directory).0);
                 Err(self.vanished.note(thread, FsError::Stale))

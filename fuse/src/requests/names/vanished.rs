@@ -64,7 +64,7 @@ impl Vanished {
     }
 
     /// Whether the thread must have restarted its call.
-    fn is_restarted(&self, thread: u32) -> bool {
+    pub(super) fn is_restarted(&self, thread: u32) -> bool {
         self.threads
             .lock()
             .iter()

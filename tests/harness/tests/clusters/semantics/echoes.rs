@@ -500,6 +500,23 @@ fn directories_survive_an_undone_removal() {
     assert!(has(&scene.events(), ReadFlags::CREATE, "foreign"));
 }
 
+/// The echo of the first rename finds the directory at the new name, and brings it back to the old.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn late_echoes_spare_a_returning_directory() {
+    let scene = Scene::new("mkdir -p site/inner");
+    let Scene { here, there, .. } = &scene;
+    let _unmount = AtEnd(|| _ = sys::unmount(&here.join("site/inner")));
+    sh(here, "mount -t tmpfs none site/inner");
+    scene.before_echoes(|| {
+        sh(there, "mkdir first; mv site old");
+        sh(here, "[ ! -e site ]");
+        sh(there, "mv old site");
+    });
+    scene.events();
+    sh(here, "mountpoint site/inner");
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn late_echoes_spare_mounts_and_working_directories() {
@@ -708,6 +725,18 @@ fn late_echoes_leave_no_false_name_cached() {
 fn fanotify_gets_real_files() {
     const DESCRIPTOR: usize = std::mem::offset_of!(libc::fanotify_event_metadata, fd);
     let scene = Scene::new("true");
+
+    // Many watches make each scan expensive. After a few, the daemon's table stays outdated.
+    let elsewhere = tempfile::tempdir_in("/dev/shm").unwrap();
+    for number in 0..8000 {
+        let file = elsewhere.path().join(number.to_string());
+        File::create(&file).unwrap();
+        inotify::add_watch(&scene.inotify, file, WatchFlags::MOVE_SELF).unwrap();
+    }
+    for _ in 0..30 {
+        scene.events();
+    }
+
     let path = sys::c_path(&scene.here).unwrap();
     // SAFETY: the path outlives the calls, and nothing else owns the new descriptor.
     let mut group = unsafe {

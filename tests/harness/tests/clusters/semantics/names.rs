@@ -133,7 +133,7 @@ fn changes_leave_paths_and_inner_mounts_alone() {
 
     assert_eq!(
         seen.lines().map(PathBuf::from).collect::<Vec<_>>(),
-        ["cwd", "open", "cwd"].map(|name| top.join(name))
+        ["cwd", "open", "moved"].map(|name| top.join(name))
     );
 }
 
