@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn lower_halves_of_mirrors_lie_far_apart() {
-        let start = |mirror| Numbering::Portable.number(mirror << 32) as u32;
+        let start = |mirror: u64| Numbering::Portable.number(mirror << 32) as u32;
         let starts = Vec::from_iter(BTreeSet::from_iter((1..=100).map(start)));
         assert_eq!(starts.len(), 100);
         assert!(starts.windows(2).all(|two| two[1] - two[0] > 20_000_000));

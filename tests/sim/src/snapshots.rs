@@ -99,8 +99,8 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
     within("the last check of the space", check_space(world, faults)).await?
 }
 
-/// Makes a durable directory in the root, unless it exists.
-async fn make_directory(world: &World, name: &str) -> Result<Ino, String> {
+/// Makes a durable directory in the root, unless it exists. Returns its inode number.
+async fn make_directory(world: &World, name: &str) -> Result<u64, String> {
     let fs = world.fs(0).ok_or("n1 is down")?;
     let caller = Caller::default();
     let make = async {
@@ -113,7 +113,7 @@ async fn make_directory(world: &World, name: &str) -> Result<Ino, String> {
             made => made?,
         };
         fs.sync().await?;
-        Ok(made.ino)
+        Ok(fs.number_of(made.ino))
     };
     must("a directory", make).await
 }
@@ -121,7 +121,7 @@ async fn make_directory(world: &World, name: &str) -> Result<Ino, String> {
 /// Like `make_directory`, and gives it a quota without limits.
 pub(super) async fn make_border(world: &World, name: &str) -> Result<(), String> {
     let order = QuotaOrder::Set {
-        subject: Subject::Directory(make_directory(world, name).await?.0),
+        subject: Subject::Directory(make_directory(world, name).await?),
         bytes: NewLimit::Same,
         files: NewLimit::Same,
     };

@@ -80,6 +80,8 @@ fn require(is_right: bool, wrong: &str) -> Result<(), String> {
 struct Volume {
     name: String,
     dir: Ino,
+    /// The inode number of `dir`, by which orders name it.
+    number: u64,
     file: Ino,
 }
 
@@ -100,8 +102,9 @@ impl Volume {
         .await?
         .ino;
 
+        let number = fs.number_of(dir);
         let order = QuotaOrder::Set {
-            subject: Subject::Directory(dir.0),
+            subject: Subject::Directory(number),
             bytes: NewLimit::Of(1 << 20),
             files: NewLimit::Same,
         };
@@ -119,7 +122,12 @@ impl Volume {
         )
         .await?
         .ino;
-        Ok(Volume { name, dir, file })
+        Ok(Volume {
+            name,
+            dir,
+            number,
+            file,
+        })
     }
 
     async fn order(world: &World, node: usize, order: TenancyOrder) -> Result<TenancyList, String> {
@@ -139,7 +147,7 @@ impl Volume {
     /// Returns whether the node has got the volume.
     async fn take(&self, world: &World, node: usize, access: Access) -> Result<bool, String> {
         let order = TenancyOrder::Take {
-            dir: self.dir.0,
+            dir: self.number,
             user: self.name.clone(),
             access,
             pid: None,
@@ -155,7 +163,7 @@ impl Volume {
             world,
             node,
             TenancyOrder::Release {
-                dir: Some(self.dir.0),
+                dir: Some(self.number),
                 user: self.name.clone(),
             },
         )
@@ -270,9 +278,9 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
         .ino;
 
         let order = match kind {
-            0 => QuotaOrder::Remove(Subject::Directory(volume.dir.0)),
+            0 => QuotaOrder::Remove(Subject::Directory(volume.number)),
             _ => QuotaOrder::Set {
-                subject: Subject::Directory(inner.0),
+                subject: Subject::Directory(fs.number_of(inner)),
                 bytes: NewLimit::Of(1 << 20),
                 files: NewLimit::Same,
             },
@@ -305,7 +313,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
             .ok_or("no node is up")?;
         let tenancies = world.node(tenant).ok_or("the node is down")?.tenancies(id);
         require(
-            tenancies.iter().any(|own| own.dir == volume.dir.0) == is_taken,
+            tenancies.iter().any(|own| own.dir == volume.number) == is_taken,
             "a refused tenant keeps its tenancy",
         )?;
         volume.release(world, tenant).await?;
@@ -541,7 +549,7 @@ impl Round<'_> {
                 world,
                 tenant,
                 TenancyOrder::Lift {
-                    dir: wanted.dir.0,
+                    dir: wanted.number,
                     user: wanted.name.clone(),
                 },
             )
