@@ -200,6 +200,8 @@ pub(crate) const UNPROMISED: &[&str] = &[
     "fuse::helper::orders::Action",
     "fuse::helper::orders::Inode",
     "fuse::helper::orders::Order",
+    "fuse::helper::look_up::LookUp",
+    "fuse::helper::tripwire::TripwireStep",
     "fuse::echo::Refusal",
     "fuse::echo::orders::Answer",
     "fuse::echo::orders::Failure",
