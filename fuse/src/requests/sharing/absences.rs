@@ -8,8 +8,8 @@
 //! Invariants:
 //! - While a program runs a file, the kernel gets no page of a later version, whatever has changed
 //!   the file.
-//! - After an absence, the mount judges a file before it admits a change of it. It also judges
-//!   a file with stores before each other change of its programs, because the stores may guard that.
+//! - After an absence, the mount judges a file before it admits a change of it. It also judges a
+//!   file with stores before each other change of its programs, which the stores may guard.
 //!
 //! Excludes: what the programs get then (`loss_guard`).
 

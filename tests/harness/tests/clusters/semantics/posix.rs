@@ -1142,7 +1142,7 @@ fn space_is_counted_as_documented() {
     }
 }
 
-/// semantics.md: "Other `ioctl` commands return `ENOTTY`."
+/// semantics.md: "Other `ioctl` commands of Linux return `ENOTTY`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn unsupported_calls_return_errors() {
