@@ -4,7 +4,7 @@
 //! parent has a second barrier, which opens when no directory in use has a wrong name there.
 //!
 //! Invariants:
-//! - A *link* lasts until the kernel has lost it, or may lose it. The mount state mirrors the links.
+//! - A *link* lasts until the kernel has lost it, or may lose it. The mount state mirrors it.
 //! - The kernel has a directory at one of its links. It has several if a look-up has found it
 //!   elsewhere, because the kernel does not say whether it has followed.
 //! - A directory can move only after this node has given up its token. From then on its links are
