@@ -10,7 +10,7 @@
 //! | `requests` | answers the kernel, with one file for each kind of request |
 //! | `loss_guard` | blocks the programs that have lost changes |
 //! | `mappings`, `event_state` | the tables of shared mappings, and those of events |
-//! | `helper` | a process that makes calls through the mount |
+//! | `helper` | a process that makes calls through the mount, and holds locks in it |
 //! | `kernel`, `handles` | keep the kernel's caches coherent; the table of open files |
 //! | `mount_state` | the facts that the next daemon needs, in shared memory |
 //! | `activity` | counts the requests of each process while `pulsar top` runs |

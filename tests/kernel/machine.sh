@@ -54,7 +54,7 @@ mkdir -p dev proc sys run tmp
 mount -t devtmpfs none dev; mount -t proc none proc; mount -t sysfs none sys; mount -t cgroup2 none sys/fs/cgroup; mount -t tmpfs none run
 ln -s /proc/self/fd dev/fd
 ifconfig lo 127.0.0.1 up
-exec switch_root /new /bin/bash -c 'export PATH=/usr/local/bin:/usr/sbin:/usr/bin; cd /var/tmp/test; echo "Linux $(uname -r)"
+exec switch_root /new /bin/bash -c 'export PATH=/usr/local/bin:/usr/sbin:/usr/bin PYTHONPATH=/usr/local/bin; cd /var/tmp/test; echo "Linux $(uname -r)"
     ./script /var/tmp/pulsar && echo "all is well"; busybox poweroff -n -f'
 END
 chmod +x "$root/init"

@@ -19,7 +19,6 @@
 //! may not look at other processes).
 
 use super::Thread;
-use fs::Ino;
 use fs::ops::Intent;
 use linux::look::{IfKnown, Look};
 use linux::procfs::{self, Status};
@@ -108,6 +107,8 @@ const LAST_CHECKS: &str = "lookup_open path_openat may_o_create may_create may_d
     may_setattr notify_change xattr_permission
     __vfs_setxattr __vfs_removexattr vfs_create vfs_link \
     vfs_mkdir vfs_mknod vfs_rename vfs_rmdir vfs_symlink vfs_unlink";
+/// The number of `sync` for 32-bit processes.
+const SYNC_32: [i64; 1] = [36];
 /// The numbers of `syncfs` for 32-bit processes.
 const SYNCFS_32: [i64; 2] = [344, 373];
 /// The numbers of `truncate`, `ftruncate` and their 64-bit forms for 32-bit processes.
@@ -280,6 +281,42 @@ impl Place {
     }
 }
 
+/// A call that waits for whole file systems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SyncCall {
+    /// It can report no error.
+    Sync,
+    Syncfs,
+}
+
+impl SyncCall {
+    /// The greatest such call in which any thread of the machine waits. Reads all of `/proc`.
+    ///
+    /// # Errors
+    /// Also if the daemon does not see all threads.
+    pub(crate) fn under_way() -> io::Result<Option<SyncCall>> {
+        if !Thread::are_all_seen() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+
+        let mut found = None;
+        for process in procfs::processes()? {
+            for thread in procfs::threads(process)? {
+                found = found.max(Place::at_a_glance(thread)?.and_then(SyncCall::at));
+            }
+        }
+        Ok(found)
+    }
+
+    fn at(place: Place) -> Option<SyncCall> {
+        if place.syncs_one() {
+            return Some(SyncCall::Syncfs);
+        }
+        let is_sync = place.is_in(&[libc::SYS_sync], &SYNC_32);
+        is_sync.then_some(SyncCall::Sync)
+    }
+}
+
 impl Thread {
     /// Whether `/proc` shows the thread in `F_OFD_SETLKW`.
     pub(crate) async fn locks_open_file(self) -> bool {
@@ -300,6 +337,17 @@ impl Thread {
                 .is_some_and(|stack| is_last_check(&stack))
     }
 
+    /// Whether `/proc` shows that the thread's look-up is about a name that the kernel has.
+    pub(crate) async fn confirms_name(self) -> bool {
+        let is_confirming = |function: &str| function.starts_with("fuse_dentry_revalidate");
+        Place::of(self.0, SURELY)
+            .await
+            .is_some_and(|place| place != Place::Running)
+            && procfs::read(self.0, "stack")
+                .if_known()
+                .is_some_and(|stack| procfs::words(&stack).any(is_confirming))
+    }
+
     /// Whether `/proc` shows the thread in a call that changes a file's owner.
     pub(crate) async fn chowns(self) -> bool {
         Place::of(self.0, SURELY).await.is_some_and(Place::chowns)
@@ -317,17 +365,17 @@ impl Thread {
         place.map_or(Intent::Unknown, Place::intent)
     }
 
-    /// The call by which the thread writes to a file. With `is_patient`, this waits until a
-    /// running thread sleeps.
+    /// The call by which the thread writes to the file with this inode number. With `is_patient`,
+    /// this waits until a running thread sleeps.
     ///
     /// # Errors
     /// If `/proc` stays unreadable. An append that counted as hidden would overwrite what another
     /// node has appended.
-    pub(crate) async fn write_call(self, file: Ino, is_patient: bool) -> io::Result<WriteCall> {
+    pub(crate) async fn write_call(self, file: u64, is_patient: bool) -> io::Result<WriteCall> {
         super::patiently(|| self.look_at_write(file, is_patient)).await
     }
 
-    async fn look_at_write(self, file: Ino, is_patient: bool) -> io::Result<WriteCall> {
+    async fn look_at_write(self, file: u64, is_patient: bool) -> io::Result<WriteCall> {
         let mut place = Place::at_a_glance(self.0)?;
         if is_patient && place == Some(Place::Running) {
             place = Place::look(self.0, PERHAPS).await?;

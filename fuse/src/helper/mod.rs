@@ -7,16 +7,21 @@
 //! - The daemon starts the process only for its first order.
 //! - The kernel's requests for an order are those of an ordinary program, except for its open. So a
 //!   later daemon need not recognise them.
+//! - A later daemon takes the process over, with the proxies that it holds.
 //!
 //! Excludes: what the process does (`program`).
 
+mod look_up;
 mod orders;
 pub mod program;
+mod proxies;
+pub(crate) mod tripwire;
 
 pub(crate) use orders::Inode;
 
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::clone_device;
+use crate::mount_state::{Fact, MountState};
 use foldhash::HashMap;
 use fuser::{FileHandle, OpenFlags};
 use nix::fcntl::OFlag;
@@ -42,6 +47,7 @@ const ORDERS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Helper {
     device: Arc<Device>,
+    mount_state: Arc<MountState>,
     process: tokio::sync::Mutex<Option<Process>>,
     free_space: Semaphore,
     /// By inode: the number of orders under way.
@@ -50,6 +56,8 @@ pub(crate) struct Helper {
 
 #[derive(Debug)]
 struct Process {
+    /// The random part of its address.
+    key: u64,
     address: SocketAddr,
     /// A connection without orders. An order that is cancelled closes its own.
     _tether: UnixStream,
@@ -79,12 +87,40 @@ fn connect(address: &SocketAddr) -> io::Result<UnixStream> {
     UnixStream::from_std(stream)
 }
 
+fn address_of(key: u64) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("{}-{key:x}", program::NAME))
+}
+
 impl Process {
+    /// The process of the previous daemon, if it still runs.
+    fn inherit(mount_state: &MountState) -> Option<Process> {
+        let mut found = None;
+        for fact in mount_state.facts() {
+            if let Fact::Helper { key } = fact {
+                match Process::attach(key) {
+                    Ok(process) => found = Some(process),
+                    Err(_) => mount_state.erase(fact),
+                }
+            }
+        }
+        found
+    }
+
+    fn attach(key: u64) -> io::Result<Process> {
+        let address = address_of(key)?;
+        Ok(Process {
+            key,
+            _tether: connect(&address)?,
+            address,
+            idle: Vec::new(),
+        })
+    }
+
     async fn start() -> io::Result<Process> {
-        let random = RandomState::new().hash_one(());
-        let address = SocketAddr::from_abstract_name(format!("{}-{random:x}", program::NAME))?;
+        let key = RandomState::new().hash_one(());
+        let address = address_of(key)?;
         let listener = UnixListener::bind_addr(&address)?;
-        let tether = connect(&address)?;
+        let process = Process::attach(key)?;
 
         // This path leads to the running program, even if an upgrade has replaced its file.
         let mut child = tokio::process::Command::new("/proc/self/exe")
@@ -100,22 +136,24 @@ impl Process {
                 program::NAME
             )));
         }
-        Ok(Process {
-            address,
-            _tether: tether,
-            idle: Vec::new(),
-        })
+        Ok(process)
     }
 }
 
 impl Helper {
-    pub(crate) fn new(device: Arc<Device>) -> Helper {
+    pub(crate) fn new(device: Arc<Device>, mount_state: &Arc<MountState>) -> Helper {
         Helper {
             device,
-            process: tokio::sync::Mutex::default(),
+            mount_state: mount_state.clone(),
+            process: Process::inherit(mount_state).into(),
             free_space: Semaphore::new(ORDERS_MAX),
             expected: Mutex::default(),
         }
+    }
+
+    /// Whether an order is under way. The process then needs the attributes of node 1.
+    pub(crate) fn has_orders(&self) -> bool {
+        !self.expected.lock().is_empty()
     }
 
     /// Whether an open comes from the process. It must get [`HANDLE`].
@@ -141,25 +179,40 @@ impl Helper {
         inode: Inode,
         action: Action,
     ) -> io::Result<()> {
+        let (answer, connection) = self.exchange(number, inode, action).await?;
+        if let Some(process) = &mut *self.process.lock().await {
+            process.idle.push(connection);
+        }
+        answer
+    }
+
+    /// Returns the answer to an order, and the connection that has carried it.
+    async fn exchange(
+        &self,
+        number: Option<linux::Device>,
+        inode: Inode,
+        action: Action,
+    ) -> io::Result<(io::Result<()>, UnixStream)> {
         let _permit = self.free_space.acquire().await.map_err(io::Error::other)?;
         *self.expected.lock().entry(inode.node).or_default() += 1;
         let _expected = Expected(self, inode.node);
 
         let device = number.map(|linux::Device(major, minor)| (major, minor));
+        let node = self.device.numbers().of(inode.node);
         let order = Order {
             device,
-            inode,
+            inode: Inode { node, ..inode },
             action,
         };
-        let answer = match self.send(&order).await {
-            Ok(answer) => answer,
+        let (answer, connection) = match self.send(&order).await {
+            Ok(answered) => answered,
             // Somebody may have killed the process.
             Err(_) => self.send(&order).await?,
         };
-        answer.map_err(io::Error::from_raw_os_error)
+        Ok((answer.map_err(io::Error::from_raw_os_error), connection))
     }
 
-    async fn send(&self, order: &Order) -> io::Result<Answer> {
+    async fn send(&self, order: &Order) -> io::Result<(Answer, UnixStream)> {
         let mut stream = self.connection().await?;
         let bytes = postcard::to_vec(order).map_err(io::Error::other)?;
         let fuse = clone_device(self.device.number(), OFlag::empty())?;
@@ -176,13 +229,12 @@ impl Helper {
             postcard::from_bytes(&buffer[..length]).map_err(cluster::undecodable)
         });
 
-        if let Some(process) = &mut *self.process.lock().await {
-            match answer {
-                Ok(_) => process.idle.push(stream),
-                Err(_) => process.idle.clear(),
-            }
+        if answer.is_err()
+            && let Some(process) = &mut *self.process.lock().await
+        {
+            process.idle.clear();
         }
-        answer
+        Ok((answer?, stream))
     }
 
     async fn connection(&self) -> io::Result<UnixStream> {
@@ -195,6 +247,13 @@ impl Helper {
         {
             return Ok(stream);
         }
-        connect(&process.insert(Process::start().await?).address)
+
+        let started = Process::start().await?;
+        self.mount_state.note(Fact::Helper { key: started.key });
+        let stream = connect(&started.address);
+        if let Some(Process { key, .. }) = process.replace(started) {
+            self.mount_state.erase(Fact::Helper { key });
+        }
+        stream
     }
 }

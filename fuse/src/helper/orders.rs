@@ -3,13 +3,16 @@
 //! An order comes with a descriptor of the mount's connection. The process keeps none, because that
 //! would keep the connection alive without a daemon.
 
+use super::look_up::LookUp;
+use super::tripwire::TripwireStep;
 use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
+use sld::locks::LockKind;
 use std::io;
 use std::os::unix::net::UnixStream;
 
 /// No message is longer.
-pub(super) const MESSAGE_BYTES_MAX: usize = 64;
+pub(super) const MESSAGE_BYTES_MAX: usize = 512;
 
 /// The process opens with these flags, which make no sense together.
 pub(super) const OPEN_FLAGS: OFlag = OFlag::O_APPEND
@@ -32,9 +35,13 @@ pub(super) struct Order {
     pub(super) action: Action,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// The process can be older than its daemon, so a new variant goes to the end.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Action {
+    LookUp(LookUp),
     WriteBack,
+    Tripwire(TripwireStep),
+    Proxy(Option<LockKind>),
 }
 
 /// An error is an `errno`.

@@ -1,24 +1,42 @@
 //! The program `pulsar-helper`. Each connection of its daemon gets a thread.
 //!
-//! Invariant: the process has a private mount only during an order. So it never makes `umount`
-//! fail, and it reaches a mount that another one covers.
+//! Invariants:
+//! - The process uses a private mount. So it never makes `umount` fail, and it reaches a mount that
+//!   another one covers.
+//! - It has that mount only during an order, and while it holds a tripwire or a proxy.
 
 use super::orders::{Action, Answer, MESSAGE_BYTES_MAX, OPEN_FLAGS, Order, require_own_user};
+use super::proxies;
+use super::tripwire::Tripwire;
 use crate::mount::open_inode::open_inode_with;
 use crate::mount::private::Superblock;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::CWD;
 use rustix::process::{chdir, fchdir};
 use std::ffi::CString;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::{Arc, Weak};
 
 /// The name under which `pulsar` runs [`main`].
 pub const NAME: &str = "pulsar-helper";
+
+/// Node 1 of the private mount.
+pub(super) type PrivateMount = Arc<OwnedFd>;
+
+/// All orders share the mount, because a new one would wait for a running `sync`. That call may in
+/// turn wait for an order.
+static MOUNT: Mutex<Weak<OwnedFd>> = Mutex::new(Weak::new());
+
+#[derive(Default)]
+struct Connections {
+    open: usize,
+    accepted: u64,
+}
 
 /// Serves the socket on the standard input, in the background.
 ///
@@ -30,7 +48,7 @@ pub fn main() -> io::Result<()> {
     // A daemon that restarts forgets its children, and would never reap this one.
     nix::unistd::daemon(true, false)?;
 
-    let connections = Mutex::new(0_usize);
+    let connections = Mutex::new(Connections::default());
     std::thread::scope(|scope| {
         for stream in listener.incoming() {
             let stream = stream?;
@@ -38,23 +56,40 @@ pub fn main() -> io::Result<()> {
                 continue;
             }
 
-            *connections.lock() += 1;
+            let mut counts = connections.lock();
+            counts.open += 1;
+            counts.accepted += 1;
+            drop(counts);
             std::thread::Builder::new().spawn_scoped(scope, || {
                 let _ = serve(stream);
-                let mut connections = connections.lock();
-                *connections -= 1;
-                if *connections == 0 {
-                    std::process::exit(0);
-                }
+                exit_if_deserted(&connections);
             })?;
         }
         Ok(())
     })
 }
 
+/// A connection has ended.
+fn exit_if_deserted(connections: &Mutex<Connections>) {
+    // The thread may still stand in the mount.
+    let _ = chdir("/");
+    let mut counts = connections.lock();
+    counts.open -= 1;
+    if counts.open > 0 {
+        return;
+    }
+
+    let accepted = counts.accepted;
+    MutexGuard::unlocked(&mut counts, proxies::await_next_daemon);
+    if counts.accepted == accepted {
+        std::process::exit(0);
+    }
+}
+
 fn serve(mut stream: UnixStream) -> io::Result<()> {
     // Each thread needs a working directory of its own.
     unshare(CloneFlags::CLONE_FS)?;
+    let mut tripwire = None;
     loop {
         let mut buffer = [0; MESSAGE_BYTES_MAX];
         let (length, mut fds) = linux::socket::receive(&stream, &mut buffer)?;
@@ -65,23 +100,47 @@ fn serve(mut stream: UnixStream) -> io::Result<()> {
 
         let mut mount = None;
         let errno = |error: io::Error| error.raw_os_error().unwrap_or(Errno::EIO as i32);
-        let answer: Answer = obey(&order, fuse, &mut mount).map_err(errno);
+        let answer: Answer = obey(&order, fuse, &mut mount, &mut tripwire).map_err(errno);
         stream.write_all(&postcard::to_vec(&answer).map_err(io::Error::other)?)?;
         // The end of a mount waits for all processors, so it follows the answer.
         chdir("/")?;
     }
 }
 
-fn obey(order: &Order, fuse: OwnedFd, mount: &mut Option<OwnedFd>) -> io::Result<()> {
+/// `used` gets the mount, if the order needs it.
+fn obey(
+    order: &Order,
+    fuse: OwnedFd,
+    used: &mut Option<PrivateMount>,
+    tripwire: &mut Option<Arc<Tripwire>>,
+) -> io::Result<()> {
+    let Order { inode, action, .. } = order;
+    let mount = used.insert(share_mount(order, fuse)?).clone();
+
+    match action {
+        Action::LookUp(look_up) => look_up.obey(&mount, *inode),
+        Action::WriteBack => {
+            // The kernel takes no descriptor of `fsmount` for a file handle, but a working directory.
+            fchdir(mount)?;
+            let file = open_inode_with(&CWD, inode.node, inode.generation, OPEN_FLAGS)?;
+            Ok(rustix::fs::fdatasync(file)?)
+        }
+        Action::Tripwire(step) => step.obey(inode.node, mount, tripwire),
+        Action::Proxy(kind) => proxies::obey(*inode, *kind, mount),
+    }
+}
+
+/// It closes `fuse`, because no waiting thread may keep the connection alive.
+fn share_mount(order: &Order, fuse: OwnedFd) -> io::Result<PrivateMount> {
+    let mut shared = MOUNT.lock();
+    if let Some(mount) = shared.upgrade() {
+        return Ok(mount);
+    }
+
     let device = order
         .device
         .map(|(major, minor)| linux::Device(major, minor));
-    let root = mount.insert(Superblock::of(fuse, device).mount()?);
-    // The kernel takes no descriptor of `fsmount` for a file handle, but a working directory.
-    fchdir(root)?;
-    let inode = open_inode_with(&CWD, order.inode.node, order.inode.generation, OPEN_FLAGS)?;
-
-    match order.action {
-        Action::WriteBack => Ok(rustix::fs::fdatasync(inode)?),
-    }
+    let mount = Arc::new(Superblock::of(fuse, device).mount_to_read()?);
+    *shared = Arc::downgrade(&mount);
+    Ok(mount)
 }

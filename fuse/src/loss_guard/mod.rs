@@ -299,6 +299,11 @@ impl LossGuard {
         }
     }
 
+    /// The inodes that calls have changed, on any mount of this node, and that are not durable.
+    pub(super) fn unsaved_inodes(&self) -> Vec<Ino> {
+        self.pending.lock().inodes()
+    }
+
     /// Waits until the loss guard can note another call.
     pub(super) async fn make_space(&self, disk: &dyn Disk) {
         if self.pending.lock().is_full() {

@@ -13,7 +13,15 @@ const MINOR_BITS: u32 = 20;
 /// Opens a control file of a connection for writing. It uses a private mount, because not every
 /// machine has one on `/sys/fs/fuse/connections`.
 pub(crate) fn open(Device(major, minor): Device, name: &str) -> io::Result<File> {
-    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    open_in(
+        "fusectl",
+        &format!("{}/{name}", major << MINOR_BITS | minor),
+    )
+}
+
+/// Opens a file for writing, through a private mount of one of the kernel's own file systems.
+pub(super) fn open_in(file_system: &str, path: &str) -> io::Result<File> {
+    let context = fsopen(file_system, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
     let root = fsmount(
         &context,
@@ -21,7 +29,6 @@ pub(crate) fn open(Device(major, minor): Device, name: &str) -> io::Result<File>
         MountAttrFlags::empty(),
     )?;
 
-    let path = format!("{}/{name}", major << MINOR_BITS | minor);
     let flags = OFlags::WRONLY | OFlags::CLOEXEC;
     Ok(openat(&root, path, flags, Mode::empty())?.into())
 }

@@ -11,3 +11,8 @@ pub(crate) const CHILD: &str = ".pulsarfs-root";
 pub(crate) const OLD_CHILD: &str = "root";
 /// The process that mounts looks this name up when the child is on its directory.
 pub(crate) const ATTACHED: &str = "attached";
+
+/// The name of a tripwire in node 1, for a process that may not open file handles.
+pub(crate) fn tripwire_name(node: u64) -> String {
+    format!(".pulsarfs-tripwire-{node:x}")
+}

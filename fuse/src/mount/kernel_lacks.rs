@@ -25,8 +25,7 @@ const SINCE: [((u32, u32), &str); 5] = [
     ),
     (
         (6, 18),
-        "plain 'sync' and syncfs(2) do not reach Pulsar: run 'sync -f PATH'; st_dev differs \
-         between mounts (not so from Linux 6.18 on)",
+        "st_dev differs between mounts (not so from Linux 6.18 on)",
     ),
 ];
 

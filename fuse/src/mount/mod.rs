@@ -14,8 +14,8 @@ use nix::mount::{MntFlags, MsFlags};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::Mode;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
-use std::fs::OpenOptions;
-use std::io::{self, ErrorKind};
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -35,6 +35,7 @@ pub use detached::{Child, Detached};
 pub use kernel_lacks::kernel_lacks;
 pub use options::{MountOptions, UnknownOption, split_options};
 pub use replace::{cover, replace, share};
+pub(crate) use shared::loop_device;
 pub use shared::{SharedMount, allow_writes, is_disconnected, remount_alone};
 
 /// Maximum number of bytes in one READ or WRITE.
@@ -247,6 +248,15 @@ pub(crate) fn raise_read_ahead(device: Device) {
     }
 }
 
+/// Lets a mount without a block device keep some dirty pages. Older kernels grant it only its share
+/// of the machine's recent write-backs. So they write its first page at once, and make the writer wait.
+pub(crate) fn allow_dirty_pages(device: Device) -> io::Result<()> {
+    // This percentage of the machine's limit is also the most that FUSE gets.
+    const SHARE: &[u8] = b"1";
+    // A container has only a read-only `/sys`.
+    fusectl::open_in("sysfs", &format!("class/bdi/{device}/min_ratio"))?.write_all(SHARE)
+}
+
 /// Changes the options of an existing mount (`mount -o remount`).
 pub fn remount(directory: &Path, options: &MountOptions) -> io::Result<()> {
     const ATTEMPTS_MAX: usize = 200;
@@ -255,8 +265,10 @@ pub fn remount(directory: &Path, options: &MountOptions) -> io::Result<()> {
 
     let flags = options.flags | MsFlags::MS_REMOUNT;
     let attempt = || nix::mount::mount(NONE, directory, NONE, flags, NONE);
-    for _ in 1..ATTEMPTS_MAX {
+    for number in 1..ATTEMPTS_MAX {
         match attempt() {
+            // A tripwire is a file that is open for writing, until this call trips it.
+            Err(nix::Error::EBUSY) if number == 1 => rustix::fs::syncfs(File::open(directory)?)?,
             // The kernel takes an echo for a writer.
             Err(nix::Error::EBUSY) => std::thread::sleep(PAUSE),
             result => return Ok(result?),

@@ -33,7 +33,7 @@ pub fn is_disconnected(fuse: &OwnedFd) -> bool {
 }
 
 /// The loop device of a connection. Each kernel that serves such a mount shows its number.
-pub(super) fn loop_device(fuse: &OwnedFd) -> Option<PathBuf> {
+pub(crate) fn loop_device(fuse: &OwnedFd) -> Option<PathBuf> {
     let path = format!("/proc/thread-self/fdinfo/{}", fuse.as_raw_fd());
     let facts = std::fs::read_to_string(path).ok()?;
     let device = connection_in(&facts)?;

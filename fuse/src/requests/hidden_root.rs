@@ -78,8 +78,9 @@ impl HiddenRoot {
         }
     }
 
-    pub(super) fn getattr(&self, identity: &Identity, reply: ReplyAttr) {
-        if *self.is_attached.borrow() && !self.is_open.load(Ordering::SeqCst) {
+    /// `is_wanted`: `pulsar-helper` may be entering its private mount.
+    pub(super) fn getattr(&self, identity: &Identity, is_wanted: bool, reply: ReplyAttr) {
+        if *self.is_attached.borrow() && !self.is_open.load(Ordering::SeqCst) && !is_wanted {
             return reply.error(Errno::ESTALE);
         }
         reply.attr(&Duration::ZERO, &directory(identity, INodeNo::ROOT));
@@ -107,7 +108,7 @@ impl HiddenRoot {
 
 fn directory(identity: &Identity, ino: INodeNo) -> FileAttr {
     FileAttr {
-        ino,
+        ino: identity.number(ino),
         perm: 0o500,
         nlink: 1,
         ..identity.unknown(Ino(ino.0), FileKind::Directory)

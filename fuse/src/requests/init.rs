@@ -57,7 +57,9 @@ impl Fuse {
         }
 
         // From FUSE 7.47 on, the kernel then sends SYNCFS without a block device too.
-        let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
+        if config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS).is_ok() {
+            cx.tripwires.dismiss();
+        }
         if greeting.is_recent {
             let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
         }

@@ -132,13 +132,23 @@ impl MetadataChange<'_> {
 
     /// Takes the result of the file system's operation, and returns the one for the reply.
     pub(crate) async fn finish<T>(self, result: Result<T, FsError>) -> Result<T, FsError> {
-        if result.is_ok()
-            && let Some(&before) = self.before.get()
-        {
+        let value = result?;
+        match self.before.get() {
             // The box keeps the futures of all other changes small.
-            Box::pin(self.make_durable(before)).await?;
+            Some(&before) => Box::pin(self.make_durable(before)).await?,
+            None if self.context.tripwires.are_needed() => self.show_to_sync().await,
+            None => {}
         }
-        result
+        Ok(value)
+    }
+
+    async fn show_to_sync(&self) {
+        let mut unconfirmed = Unconfirmed {
+            context: self.context,
+            inodes: &[self.ino, self.origin.unwrap_or(self.ino)],
+        };
+        self.context.show_change_to_sync().await;
+        unconfirmed.inodes = &[];
     }
 
     async fn make_durable(&self, before: LossesBefore) -> Result<(), FsError> {

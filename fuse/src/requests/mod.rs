@@ -46,5 +46,6 @@ pub(crate) mod sharing;
 pub(crate) mod stops;
 mod threads;
 pub(crate) mod translate;
+pub(crate) mod tripwire;
 mod unmount;
 pub(crate) mod upcalls;

@@ -19,12 +19,19 @@ use std::time::Duration;
 
 /// The longest wait for a cluster that seems able to write.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(60);
+/// The longest wait for the end of a tripwire, which would keep the superblock.
+const TRIPWIRE_TIME_MAX: Duration = Duration::from_secs(2);
 
 impl Context {
     /// Makes this node's changes durable if the thread belongs to `umount`.
     pub(crate) async fn serve_umount_command(&self, thread: u32) {
         if Thread(thread).is_umount() {
             self.flush_if_possible().await;
+            tokio::select! {
+                biased;
+                _ = tokio::time::timeout(TRIPWIRE_TIME_MAX, self.remove_tripwires()) => {}
+                () = self.is_stuck() => {}
+            }
         }
     }
 

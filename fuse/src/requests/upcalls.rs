@@ -112,6 +112,7 @@ impl MountUpcalls for Context {
             self.mappings.lost(self.identity.node(*ino));
         }
         self.note_losses(files);
+        self.report_loss_to_syncfs();
     }
 
     fn write_back_mappings(&self) -> BoxFuture<'_, ()> {
@@ -188,7 +189,10 @@ impl MountUpcalls for Context {
     }
 
     fn answer(&self, ino: Ino, question: Question, asker: NodeSet) -> BoxFuture<'_, FileUse> {
-        Box::pin(self.tell_use(ino, question, asker))
+        match question {
+            Question::Yield => Box::pin(self.yield_directory(ino)),
+            _ => Box::pin(self.tell_use(ino, question, asker)),
+        }
     }
 
     fn was_absent(&self) {

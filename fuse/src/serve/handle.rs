@@ -98,7 +98,7 @@ impl MountHandle {
         let mount = self.mount.upgrade()?;
         let identity = &mount.context().identity;
         identity.hidden(INodeNo::ROOT)?.open();
-        Some(identity.root_node().0)
+        Some(identity.number(identity.root_node()).0)
     }
 
     /// Answers all further calls with `ENOTCONN`, and keeps the connection. The future returns when
@@ -108,7 +108,10 @@ impl MountHandle {
             return Box::pin(std::future::ready(()));
         };
         mount.stop();
-        Box::pin(async move { mount.quiescer().until_idle().await })
+        Box::pin(async move {
+            mount.quiescer().until_idle().await;
+            mount.context().remove_tripwires().await;
+        })
     }
 
     /// When the mount has last returned from a stop, as the time since the boot. The files that

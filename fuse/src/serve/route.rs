@@ -2,6 +2,7 @@
 //! snapshot. The requests of an echo go to `echo`.
 //!
 //! Invariants:
+//! - A handler gets the nodes of a request's inodes, and never the kernel's numbers.
 //! - The live file system gets no inode of a snapshot. So no change can reach one.
 //! - An echo's request goes to the `Responder`, or gets an error. It reaches no other handler.
 //! - The table names every request that the mount answers. The library refuses all others.
@@ -10,6 +11,7 @@ use crate::echo::Responder;
 use crate::event_state::echoes::Sender;
 use crate::requests::counting::Effort;
 use crate::requests::handler::Fuse;
+use crate::requests::tripwire::is_tripwire;
 use fuser::{
     AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem,
     INodeNo, IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags,
@@ -33,24 +35,34 @@ macro_rules! first {
     };
 }
 
-/// Each row has a request, and may add:
+/// Each row has a request, whose first argument is an inode, and may add:
 /// - `by`: the handle that tells an echo from a program, in place of the thread;
 /// - `unless`: its own way to find the refusal after a stop (`requests::stops`);
 /// - `echo`: the method of the `Responder`, with its arguments besides the reply;
+/// - `tripwire`: the same for a `TripwireFile`;
 /// - `for`: its inodes, and the answer if one of them belongs to a snapshot.
 macro_rules! route {
     (
         $fuse:ident, $request:ident, $reply:ident:
         $(
-            $name:ident($($arg:ident: $type:ty),*)
+            $name:ident($ino:ident: INodeNo, $($arg:ident: $type:ty),*)
             $(by($handle:ident))?
             $(unless($refusal:expr))?
             $(echo($answer:ident $(, $given:ident)*))?
-            $(for $($node:ident),+ => $past:expr)?;
+            $(tripwire($step:ident $(, $passed:ident)*))?
+            $(for $node:ident $(, $second:ident)? => $past:expr)?;
         )*
     ) => {$(
-        fn $name(&self, $request: &Request, $($arg: $type),*) {
+        fn $name(&self, $request: &Request, $ino: INodeNo, $($arg: $type),*) {
             let $fuse = &self.0;
+            let $ino = $fuse.context.node_of_request($ino);
+            $($(let $second = $fuse.context.node_of_request($second);)?)?
+            if is_tripwire($ino) {
+                return first!(
+                    $($fuse.tripwire($request, $ino).$step($($passed,)* $reply),)?
+                    $reply.error(Errno::EPERM)
+                );
+            }
             let sender = first!($(Sender::Handle($handle),)? Sender::Thread($request.pid()));
             if $fuse.context.echoes.include(sender) {
                 return first!(
@@ -67,10 +79,12 @@ macro_rules! route {
             }
             // The kernel releases files by itself, and a write charges its own call.
             if let Sender::Thread(thread) = sender {
-                $fuse.context.charge(thread, first!($($arg),*), Effort::Call);
+                $fuse.context.charge(thread, $ino, Effort::Call);
             }
-            $(if $($fuse.context.is_past($node))||+ { return $past; })?
-            $fuse.$name($request, $($arg),*)
+            $(if $fuse.context.is_past($node) $(|| $fuse.context.is_past($second))? {
+                return $past;
+            })?
+            $fuse.$name($request, $ino, $($arg),*)
         }
     )*};
 }
@@ -83,8 +97,12 @@ impl Fuse {
             .filter(|_| kind != LockType::Unlock)
     }
 
-    /// The thread of the echoes proves its id with such a request.
+    /// The threads of the echoes and of `pulsar-helper` prove their ids with such a request.
     fn refusal_of_xattr(&self, thread: u32, name: &OsStr) -> Option<Errno> {
+        let probe = self.context.invalidator.probe();
+        if probe.accept(thread, name.as_bytes()) {
+            return Some(Errno::EACCES);
+        }
         let answer = self
             .context
             .echoes
@@ -117,7 +135,7 @@ impl Filesystem for Router {
     route! { fuse, request, reply:
         getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr)
             unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle))
-            echo(getattr, ino);
+            echo(getattr, ino) tripwire(getattr);
         statx(
             ino: INodeNo, handle: Option<FileHandle>, mask: StatxMask, reply: ReplyStatx
         ) unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle));
@@ -126,7 +144,8 @@ impl Filesystem for Router {
             unless(fuse.context.refusal_through(ino, handle));
         readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory);
         getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr)
-            unless(fuse.refusal_of_xattr(request.pid(), name)) echo(getxattr, name);
+            unless(fuse.refusal_of_xattr(request.pid(), name)) echo(getxattr, name)
+            tripwire(getxattr);
         listxattr(ino: INodeNo, size: u32, reply: ReplyXattr);
         ioctl(
             ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8],
@@ -136,23 +155,27 @@ impl Filesystem for Router {
 
     // One record counts the look-ups of both.
     fn forget(&self, request: &Request, ino: INodeNo, lookups: u64) {
-        self.0.forget(request, ino, lookups);
+        let node = self.0.context.node_of_request(ino);
+        if !is_tripwire(node) {
+            self.0.forget(request, node, lookups);
+        }
     }
 
     // These requests read too, but a snapshot needs no record of the kernel's cache.
     route! { fuse, request, reply:
         lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry)
             unless(fuse.context.refusal_of_name(name.as_bytes()))
-            echo(lookup, dir, name)
+            echo(lookup, dir, name) tripwire(lookup)
             for dir => fuse.lookup_past(request, dir, name, reply);
         open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen)
-            echo(open) for ino => fuse.open_past(request, ino, flags, reply);
+            echo(open) tripwire(open) for ino => fuse.open_past(request, ino, flags, reply);
         opendir(ino: INodeNo, flags: OpenFlags, reply: ReplyOpen)
             for ino => fuse.open_past(request, ino, flags, reply);
         read(
             ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags,
             owner: Option<LockOwner>, reply: ReplyData
         ) unless(fuse.context.refusal_through(ino, handle))
+            tripwire(read, at, size)
             for ino => fuse.read_past(request, (ino, handle), at, size, reply);
         readdirplus(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectoryPlus)
             for ino => fuse.readdirplus_past(request, (ino, handle), at, reply);
@@ -164,16 +187,16 @@ impl Filesystem for Router {
     route! { fuse, request, reply:
         access(ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) for ino => reply.ok();
         flush(ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty)
-            unless(None) for ino => reply.ok();
+            unless(None) tripwire(agree) for ino => reply.ok();
         release(
             ino: INodeNo, handle: FileHandle, flags: OpenFlags, owner: Option<LockOwner>,
             flush: bool, reply: ReplyEmpty
-        ) by(handle) unless(None) echo(agree) for ino => reply.ok();
+        ) by(handle) unless(None) echo(agree) tripwire(release) for ino => reply.ok();
         releasedir(ino: INodeNo, handle: FileHandle, flags: OpenFlags, reply: ReplyEmpty)
             by(handle) unless(None) for ino => reply.ok();
         fsync(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
             unless(fuse.context.refusal_through(ino, handle))
-            for ino => reply.ok();
+            tripwire(agree) for ino => reply.ok();
         fsyncdir(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
             for ino => reply.ok();
         syncfs(ino: INodeNo, reply: ReplyEmpty) for ino => reply.ok();
@@ -197,7 +220,7 @@ impl Filesystem for Router {
         setattr(
             ino: INodeNo, changes: SetAttr, handle: Option<FileHandle>, kill: bool, reply: ReplyAttr
         ) unless(fuse.context.refusal_through(ino, handle))
-            echo(setattr, ino) for ino => reply.error(Errno::EROFS);
+            echo(setattr, ino) tripwire(write_inode) for ino => reply.error(Errno::EROFS);
         mknod(
             dir: INodeNo, name: &OsStr, kind: FileType, mode: Mode, umask: Mode, rdev: u32,
             owner: Owner, labels: &[SecurityContext<'_>], reply: ReplyEntry
@@ -238,7 +261,7 @@ impl Filesystem for Router {
             ino: INodeNo, handle: FileHandle, at: u64, data: &[u8], how: WriteFlags,
             flags: OpenFlags, owner: Option<LockOwner>, reply: ReplyWrite
         ) by(handle) unless(fuse.refusal_of_write(ino, handle, how))
-            for ino => reply.error(Errno::EROFS);
+            tripwire(write, at, data, how) for ino => reply.error(Errno::EROFS);
         fallocate(
             ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: FallocateFlags,
             reply: ReplyEmpty

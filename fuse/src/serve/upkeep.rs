@@ -16,6 +16,7 @@ pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts
         .clone()
         .tend(fs.shared_disk(), cx.stuck.clone());
     let sweeping = sweep_names(Arc::downgrade(cx));
+    let tripwires = tend_tripwire(Arc::downgrade(cx));
     let mut stop = cx.stop.clone();
     cx.runtime.spawn(async move {
         tokio::select! {
@@ -23,6 +24,7 @@ pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts
             _ = stop.wait_for(|stopped| *stopped) => {}
             () = tending => {}
             () = sweeping => {}
+            () = tripwires => {}
         }
     });
 
@@ -70,6 +72,17 @@ async fn sweep_names(mount: Weak<Context>) {
     {
         tokio::time::sleep(TEND).await;
     }
+}
+
+/// Never returns.
+async fn tend_tripwire(mount: Weak<Context>) {
+    let mut last_use = tokio::time::Instant::now();
+    while let Some(mount) = mount.upgrade().filter(|mount| mount.tripwires.are_needed()) {
+        mount.tend_tripwire(&mut last_use);
+        drop(mount);
+        tokio::time::sleep(TEND).await;
+    }
+    std::future::pending().await
 }
 
 /// Frees large removed files in the background.

@@ -52,7 +52,8 @@ impl Fuse {
         reply: ReplyAttr,
     ) {
         if let Some(hidden) = self.context.identity.hidden(ino) {
-            return hidden.getattr(&self.context.identity, reply);
+            let is_wanted = self.context.helper.has_orders();
+            return hidden.getattr(&self.context.identity, is_wanted, reply);
         }
         if self.context.invalidator.is_retiring(request.pid(), ino.0) {
             let impossible = self.context.identity.impossible(ino);
@@ -182,12 +183,12 @@ impl Context {
                     let overruled = Box::pin(self.overrule_echoes(ino, doubt, &attributes));
                     unless_impatient(thread, is_root, overruled).await??;
                 }
+                if self.cache.names().has_barrier(ino.0) {
+                    let passed = Box::pin(self.pass_barriers(thread, ino));
+                    unless_impatient(thread, is_root, passed).await?;
+                }
                 for retry in self.displaced.take_retries(thread, ino) {
                     Box::pin(self.follow_move(retry)).await;
-                }
-                if self.cache.names().is_shut(ino.0) {
-                    let passed = Box::pin(self.pass_name_barrier(thread, ino));
-                    unless_impatient(thread, is_root, passed).await?;
                 }
             }
             None => {}
@@ -212,7 +213,7 @@ impl Context {
 
         // If another mount has removed a directory, this kernel still has the names in it.
         if !self.invalidator.recognise(thread) {
-            Box::pin(self.pass_name_barrier(thread, ino)).await;
+            Box::pin(self.pass_barriers(thread, ino)).await;
         }
         Ok((Duration::ZERO, self.live_attributes(&last)))
     }

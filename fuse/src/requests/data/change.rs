@@ -138,6 +138,8 @@ impl Context {
             if durability != Durability::Later {
                 let data_only = durability == Durability::Data;
                 self.sync(self.ino(ino), Some(handle), data_only).await?;
+            } else if !is_writeback {
+                self.show_change_to_sync().await;
             }
             if self.cache.sizes(ino.0, |sizes| sizes.raise(reach.end)) == Some(true) {
                 let file = self.ino(ino);

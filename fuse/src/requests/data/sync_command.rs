@@ -1,11 +1,11 @@
-//! Makes `sync -f PATH` work on mounts for which the kernel sends no SYNCFS.
+//! Makes `sync -f PATH` flush all nodes, on mounts for which the kernel sends no SYNCFS.
 //!
 //! The program opens its path before it calls `syncfs`, and that request does arrive. So the daemon
 //! flushes before it replies.
 //!
 //! Invariant: only an open with the flags of `sync` makes the daemon inspect the caller.
 //!
-//! Excludes: `sync` without a path, and `syncfs` in other programs. They send no request at all.
+//! Excludes: `sync` without a path, and `syncfs` itself (`tripwire`).
 
 use crate::caller::Thread;
 use crate::mount::device_number;
@@ -65,8 +65,11 @@ impl Context {
 
         // The box keeps the futures of all other opens small.
         let error = match Box::pin(self.flush_all()).await {
-            // `sync` would hide a single error, because it tries a second open.
-            Ok(()) if self.reports.concerns(thread) => FsError::Disk(sld::DiskError::Lost),
+            // With a tripwire, `syncfs` reports the loss. Otherwise each open must fail, because
+            // `sync` tries a second one.
+            Ok(()) if self.reports.concerns(thread) && !self.has_tripwire().await => {
+                FsError::Disk(sld::DiskError::Lost)
+            }
             Ok(()) => return Some(reply),
             Err(error) => error,
         };

@@ -478,13 +478,13 @@ fn tell_limits(
         say!("mount.pulsarfs: on this kernel, {lack}");
     }
 
-    // The kernel passes these calls on only for a mount of a block device.
+    // These kernels let `sync` wait only for a mount of a block device.
     let mount = in_namespace(namespace, || mounted_at(dir))?;
     if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk"))
     {
         say!(
-            "mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) \
-             do nothing; run 'sync -f PATH'"
+            "mount.pulsarfs: in a container or without loop devices, plain 'sync' may return \
+             before its flush has ended; 'sync -f PATH' and syncfs(2) wait for it"
         );
     }
     Ok(())

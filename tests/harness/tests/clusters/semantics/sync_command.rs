@@ -24,8 +24,8 @@ fn beside_plain_mount(cluster: &RealCluster, lines: &str) {
     );
 }
 
-/// limits.md: "`sync -f PATH` of GNU coreutils works, because the daemon recognizes the program
-/// when it opens a file or directory."
+/// limits.md: "`sync -f PATH` of GNU coreutils flushes all nodes, because the daemon recognizes the
+/// program when it opens its path."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn sync_command_needs_no_syncfs() {
