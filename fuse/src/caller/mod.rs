@@ -4,6 +4,7 @@
 //! missing facts from `/proc`.
 
 mod descriptors;
+mod flocks;
 pub(super) mod loss_reports;
 mod nfs_server;
 mod occupied;
@@ -16,6 +17,7 @@ mod syscall;
 mod users;
 mod watches;
 
+pub(super) use flocks::Flocks;
 pub(super) use nfs_server::NfsServer;
 pub(super) use occupied::Occupied;
 pub(super) use process::{Fate, SessionId, Ticks};
@@ -24,7 +26,7 @@ pub(super) use programs::{
 };
 pub use programs::{DRIVER_NAME, IsService};
 pub(super) use rights::Rights;
-pub(super) use syscall::WriteCall;
+pub(super) use syscall::{SyncCall, WriteCall};
 pub use users::{Reliance, ReliantProgram};
 pub(super) use users::{is_mapped, reliant_programs};
 pub(super) use watches::{Mask, Scanner, Watches};

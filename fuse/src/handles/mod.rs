@@ -24,7 +24,9 @@ pub(crate) use crate::mount_state::handle_bits::{
     is_direct, is_lockable_directory, is_synchronous, is_unnoticed, number, reads, reads_and_writes,
 };
 
-use crate::mount_state::handle_bits::{BITS, DIRECT, LOCKABLE_DIRECTORY, MAPPABLE, SYNCHRONOUS, UNNOTICED};
+use crate::mount_state::handle_bits::{
+    BITS, DIRECT, LOCKABLE_DIRECTORY, MAPPABLE, SYNCHRONOUS, UNNOTICED,
+};
 use crate::mount_state::{Fact, MountState};
 use foldhash::{HashMap, HashSet};
 use fuser::{FileHandle, LockOwner};

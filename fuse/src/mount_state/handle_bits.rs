@@ -13,6 +13,14 @@ pub(crate) const UNNOTICED: u64 = 4;
 pub(crate) const MAPPABLE: u64 = 8;
 /// How many such bits there are. The higher ones number the handles of a mount.
 pub(crate) const BITS: u32 = 4;
+/// The bit above these numbers that marks a directory which a program could lock. The handles of
+/// other directories have no number.
+pub(crate) const LOCKABLE_DIRECTORY: u64 = 1 << 62;
+
+/// Whether a handle of a directory has a number, and a record like that of a file.
+pub(crate) fn is_lockable_directory(handle: FileHandle) -> bool {
+    handle.0 >> LOCKABLE_DIRECTORY.ilog2() == 1
+}
 
 /// Whether a handle was opened for writing. Such handles normally bypass the page cache.
 pub(crate) fn is_direct(handle: FileHandle) -> bool {

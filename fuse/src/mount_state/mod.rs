@@ -183,6 +183,10 @@ pub(crate) enum Fact {
     Unguarded { node: u64, after: Epoch },
     /// A file has stores into its mappings that no program has synced.
     Stored { node: u64 },
+    /// `pulsar-helper` listens at the address with this random part.
+    Helper { key: u64 },
+    /// That process may hold a lock on a directory.
+    Proxy { ino: Ino },
 }
 
 /// A lock on a mount whose connection has ended. The kernel reports no `close` there.
@@ -277,6 +281,8 @@ mod kind {
     pub(super) const MISSED: u64 = 52;
     pub(super) const RUNS: u64 = 53;
     pub(super) const STORED: u64 = 54;
+    pub(super) const HELPER: u64 = 55;
+    pub(super) const PROXY: u64 = 56;
     pub(super) const UNGUARDED: u64 = 60;
 }
 
@@ -457,6 +463,8 @@ impl Fact {
             } => [kind::RUNS, node, handle, version, u64::from(process)],
             Fact::Unguarded { node, after } => [kind::UNGUARDED, node, after.0, 0, 0],
             Fact::Stored { node } => [kind::STORED, node, 0, 0, 0],
+            Fact::Helper { key } => [kind::HELPER, key, 0, 0, 0],
+            Fact::Proxy { ino } => [kind::PROXY, ino.0, 0, 0, 0],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
             Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
             Fact::StrandedLock(lock) => {
@@ -606,6 +614,8 @@ impl Fact {
                 after: Epoch(b),
             },
             kind::STORED => Fact::Stored { node: a },
+            kind::HELPER => Fact::Helper { key: a },
+            kind::PROXY => Fact::Proxy { ino: Ino(a) },
             kind::CLOSED => Fact::Closed { handle: a },
             kind::RECORDED => Fact::Recorded { ino: a },
             kind::STRANDED_LOCK => Fact::StrandedLock(StrandedLock {

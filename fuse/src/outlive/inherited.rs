@@ -235,7 +235,9 @@ impl Context {
         if has_reverted {
             self.loss_guard.abandon_writers();
         }
+        self.inherit_directories(&inherited.facts);
         self.revive_locks(&inherited, locked_files, was_dead);
+        self.review_directories();
         self.lose_unsaved_calls(&inherited.facts);
         if has_reverted {
             self.abandon_history();

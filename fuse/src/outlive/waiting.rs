@@ -25,9 +25,10 @@ use crate::handles::library::Library;
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::{clone_device, use_own_fds};
 use crate::mount::TRANSFER_MAX;
-use crate::mount_state::{Fact, MountState};
+use crate::mount_state::{Fact, MountState, Numbers};
 use crate::requests::locks;
 use crate::requests::stops::lookup_error;
+use crate::requests::tripwire::is_tripwire;
 use fuser::{FileHandle, INodeNo};
 use linux::look::IfKnown;
 use nix::errno::Errno;
@@ -56,6 +57,8 @@ enum Kind {
     /// The kernel writes back a mapped page. That is repeatable, but the kernel never repeats it,
     /// and no program gets its error.
     Page,
+    /// The kernel writes a tripwire. That is repeatable, and an error for its page reaches `syncfs`.
+    Tripwire,
     /// It is repeatable, and often in flight for hours.
     LockWait,
     /// It is repeatable. Few programs look at its result, so a refusal would keep the lock unseen.
@@ -91,9 +94,10 @@ struct Request {
 impl Request {
     /// Reads a `fuse_in_header` and its arguments (include/uapi/linux/fuse.h). `None` if the kernel
     /// expects no reply.
-    fn parse(bytes: &[u8]) -> Option<Request> {
+    fn parse(bytes: &[u8], numbers: &Numbers) -> Option<Request> {
         let word = |at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
         let long = |at: usize| Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+        let node = numbers.node(long(16)?);
         let kind = match word(4)? {
             // FORGET, INTERRUPT, BATCH_FORGET
             2 | 36 | 42 => return None,
@@ -113,6 +117,12 @@ impl Request {
             // SETLK, where it may wait for its turn at a database
             32 if Library::with_switch(locks::range(long(56)?, long(64)?)).is_some() => {
                 Kind::LockWait
+            }
+            // SETATTR and WRITE. The next daemon decides whether `syncfs` gets an error.
+            4 | 16 if is_tripwire(INodeNo(node)) => Kind::Tripwire,
+            // RELEASEDIR
+            29 if handles::is_lockable_directory(FileHandle(long(40)?)) => {
+                Kind::Release { handle: long(40)? }
             }
             // GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL,
             // LSEEK, STATX
@@ -135,7 +145,7 @@ impl Request {
 
         Some(Request {
             number: long(8)?,
-            node: long(16)?,
+            node,
             thread: word(32)?,
             kind,
         })
@@ -186,8 +196,9 @@ impl HeldRequests {
         suspects: &BTreeSet<u64>,
         waits: bool,
     ) -> io::Result<HeldRequests> {
-        let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
+        let own = clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?;
         let mount_state = MountState::open(mount_state.as_fd())?;
+        let device = Device::new(own, mount_state.numbers().clone());
         let mut locks = HashMap::<_, Vec<_>>::new();
         let mut mappers = HashMap::<_, Vec<_>>::new();
         let mut owners = HashMap::<_, Vec<_>>::new();
@@ -242,9 +253,11 @@ impl HeldRequests {
                 request.number & RESENT != 0 && !unseen.contains(&request.identity());
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
-                Kind::Repeatable | Kind::Lookup(_) | Kind::Unlock { .. } | Kind::Page => {
-                    suspects.contains(&request.identity())
-                }
+                Kind::Repeatable
+                | Kind::Lookup(_)
+                | Kind::Unlock { .. }
+                | Kind::Page
+                | Kind::Tripwire => suspects.contains(&request.identity()),
                 Kind::Flush { .. } | Kind::Release { .. } | Kind::LockWait | Kind::Destroy => false,
             };
             if was_received && is_risky && !is_stopped {
@@ -294,9 +307,10 @@ impl HeldRequests {
 
         // A purge waits for the requests that hold pages, and this thread must answer those.
         let fuse = self.device.number();
+        let numbers = self.device.numbers().clone();
         let (is_starting, started) = std::sync::mpsc::channel::<()>();
         let _ = std::thread::Builder::new().spawn(move || {
-            let Ok(device) = use_own_fds(fuse).map(Device::new) else {
+            let Ok(device) = use_own_fds(fuse).map(|own| Device::new(own, numbers)) else {
                 return;
             };
             drop(is_starting);
@@ -313,7 +327,7 @@ impl HeldRequests {
         let mut requests = Vec::new();
         loop {
             match self.device.receive(&mut self.buffer) {
-                Ok(bytes) => requests.extend(Request::parse(bytes)),
+                Ok(bytes) => requests.extend(Request::parse(bytes, self.device.numbers())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(requests),
                 Err(error)
                     if matches!(

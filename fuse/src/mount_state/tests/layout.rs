@@ -77,6 +77,8 @@ fn samples() -> Vec<(&'static str, Fact)> {
             },
         ),
         ("stored", Fact::Stored { node }),
+        ("helper", Fact::Helper { key: 0xb5 }),
+        ("proxy", Fact::Proxy { ino: Ino(node) }),
         ("failed", Fact::Failed { handle }),
         ("holder", Fact::Holder { handle, program }),
         ("lost locks", Fact::LostLocks { node, last: 0xb4 }),

@@ -126,6 +126,9 @@ impl Context {
             self.cache.remove_writer(node, handle);
             self.unfollow_if_unwritten(node);
         }
+        if handles::is_lockable_directory(handle) {
+            self.abandon_directory(fs::Ino(node), handle);
+        }
         self.mappings.released(node, handle);
         let unlocked = self.close_locks(INodeNo(node), self.handles.released(handle));
         // No request waits for this close, so it gets a task of its own.

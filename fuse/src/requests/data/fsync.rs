@@ -3,8 +3,8 @@
 //! `Context::sync` waits in `FileSystem::fsync`, until the write-behind of `sld` has made the file
 //! durable.
 //!
-//! Excludes: which calls get the report of a loss (`lost_files`), and `sync -f` on a mount that
-//! gets no SYNCFS (`sync_command`).
+//! Excludes: which calls get the report of a loss (`lost_files`), and mounts that get no SYNCFS
+//! (`tripwire`, `sync_command`).
 
 use super::lost_files::LOST;
 use crate::caller::{Recognition, Thread};
@@ -53,12 +53,13 @@ impl Fuse {
         &self,
         request: &Request,
         ino: INodeNo,
-        _handle: FileHandle,
+        handle: FileHandle,
         _data_only: bool,
         reply: ReplyEmpty,
     ) {
         self.context.charge(request.pid(), ino, Effort::Flush);
         operation!(self, request, FSYNC, |cx, start, thread| {
+            cx.note_directory_use(cx.ino(ino), handle);
             empty(cx.sync_directory(cx.ino(ino), Thread(thread)).await, reply);
         });
     }

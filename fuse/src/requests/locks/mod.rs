@@ -9,8 +9,10 @@
 //! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has
 //! `SA_RESTART`.
 //!
-//! Excludes: the locks by which nodes take turns at a database (`turns`).
+//! Excludes: the locks by which nodes take turns at a database (`turns`), and those on
+//! directories (`directories`).
 
+pub(crate) mod directories;
 pub(crate) mod limit;
 mod turns;
 
@@ -467,9 +469,10 @@ impl Context {
     /// This node has lost its locks on these objects. `inherited` are those that a previous daemon
     /// has noted.
     pub(crate) fn lose_locks(&self, objects: &[ObjectId], inherited: &[Claim]) {
-        let files = BTreeSet::from_iter(loss_guard::inodes(objects));
+        let mut files = BTreeSet::from_iter(loss_guard::inodes(objects));
         let mut claims = self.handles.take_locks(|node| files.contains(&Ino(node)));
         claims.extend(inherited);
+        self.lose_rights(&mut files);
         let pids = BTreeMap::from_iter(
             claims
                 .iter()

@@ -9,14 +9,17 @@
 //! moved (`rename_race`).
 
 use super::publish::{Occasion, Published};
+use crate::caller::Thread;
+use crate::handles;
 use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::hashed_name::HashedName;
+use crate::kernel::names::Target;
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use fs::ops::{AFTER_DOTS, Detail, LIST_BATCH};
-use fs::{DirEntry, FsError, Ino, meters};
+use fs::{DirEntry, FileKind, FsError, Ino, meters};
 use fuser::{
     FileHandle, FopenFlags, Generation, INodeNo, OpenFlags, ReplyDirectory, ReplyDirectoryPlus,
     ReplyEmpty, ReplyOpen, Request,
@@ -25,13 +28,13 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-/// The handle of directories that the file system does not know to be open: `probe` has opened
-/// them, or they had been removed before.
+/// The handle of directories that the file system does not know to be open: `probe` or
+/// `pulsar-helper` has opened them, or they had been removed before.
 const ASIDE: FileHandle = FileHandle(1);
 /// The bit in the handles of directories whose reads do not count as accesses (O_NOATIME).
 const UNNOTICED: u64 = 2;
-/// The higher bits count the mount's crashes. The mount state omits directories, so a crash closes
-/// them for the file system.
+/// The higher bits count the mount's crashes. The mount state omits directories that nobody can
+/// lock, so a crash closes them for the file system.
 const CRASHES_SHIFT: u32 = 2;
 
 /// Maximum number of entries in one reply, which waits for the attributes of all of them before it
@@ -71,6 +74,10 @@ impl Fuse {
         flags: OpenFlags,
         reply: ReplyOpen,
     ) {
+        if self.context.helper.opens(ino.0, flags) {
+            return reply.opened(ASIDE, FopenFlags::empty());
+        }
+
         operation!(self, request, OPENDIR, |cx, start, thread| {
             if cx.invalidator.recognise(thread) {
                 return reply.opened(ASIDE, FopenFlags::empty());
@@ -87,8 +94,18 @@ impl Fuse {
                     } else {
                         0
                     };
-                    let handle = FileHandle(cx.handles.crashes() << CRASHES_SHIFT | unnoticed);
-                    reply.opened(handle, FopenFlags::empty());
+                    let handle = if cx.guards_directory(flags) {
+                        // The box keeps the futures of all listings small.
+                        Box::pin(cx.open_lockable(Thread(thread), cx.ino(ino), unnoticed)).await
+                    } else {
+                        Ok(FileHandle(
+                            cx.handles.crashes() << CRASHES_SHIFT | unnoticed,
+                        ))
+                    };
+                    match handle {
+                        Ok(handle) => reply.opened(handle, FopenFlags::empty()),
+                        Err(error) => reply.error(errno(&error)),
+                    }
                 }
                 // A working directory that was removed can be opened, but the kernel lets no
                 // program list it.
@@ -143,6 +160,7 @@ impl Fuse {
         reply: ReplyDirectoryPlus,
     ) {
         operation!(self, request, READDIR, |cx, start, thread| {
+            cx.note_directory_use(cx.ino(ino), handle);
             cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply)
                 .await;
         });
@@ -156,7 +174,9 @@ impl Fuse {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        if handle == ASIDE || handle.0 >> CRASHES_SHIFT != self.context.handles.crashes() {
+        let is_lockable = handles::is_lockable_directory(handle);
+        let is_open = is_lockable || handle.0 >> CRASHES_SHIFT == self.context.handles.crashes();
+        if handle == ASIDE || !is_open {
             return reply.ok();
         }
         operation!(
@@ -166,7 +186,13 @@ impl Fuse {
             OnKill::Continue,
             |cx, start, thread| {
                 let closing = cx.clone();
-                let closed = cx.close_with(async move { closing.fs.close(closing.ino(ino)).await });
+                let closed = cx.close_with(async move {
+                    let ino = closing.ino(ino);
+                    if is_lockable && !Box::pin(closing.close_lockable(ino, handle)).await {
+                        return Ok(());
+                    }
+                    closing.fs.close(ino).await
+                });
                 empty(closed.await.unwrap_or(Ok(())), reply);
             }
         );
@@ -247,6 +273,20 @@ impl Context {
         for entry in listed {
             let node = INodeNo(identity.node(entry.ino));
             let generation = generation_of(&entry);
+            // A listing passes no barrier. So it must neither drop nor move a directory's entry.
+            let place = (ino.0, &*entry.name);
+            if !is_dot_or_dot_dot(&entry)
+                && self.cache.names().tree.differs(place, (node.0, generation))
+            {
+                let name = OsStr::from_bytes(&entry.name);
+                let kind = translate::kind(entry.kind);
+                if reply.add_without_attr(identity.shown(entry.ino), entry.next_cookie, kind, name)
+                {
+                    break;
+                }
+                continue;
+            }
+
             let mut shown = Published {
                 attributes: identity.unknown(entry.ino, entry.kind),
                 lifetime: Duration::ZERO,
@@ -330,6 +370,15 @@ impl Context {
         };
         let node = self.identity.node(entry.ino);
         self.cache.record(start, node, answer, Duration::ZERO);
+        if entry.kind == FileKind::Directory {
+            let target = Target {
+                node,
+                generation: answer.generation,
+                is_directory: true,
+            };
+            let place = (directory.0, &*entry.name);
+            self.cache.names().tree.tell(place, target, true);
+        }
     }
 
     /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.

@@ -23,6 +23,8 @@ pub enum Question {
     },
     /// It drops the old pages of the file, if a program could store into them.
     Pages,
+    /// It gives up its right to lock a directory, as far as the locks of its programs allow.
+    Yield,
 }
 
 /// How the programs of a node use a file.
@@ -40,6 +42,8 @@ pub struct FileUse {
     pub opened_in: Option<Epoch>,
     /// A program that has stores which it has neither synced nor unmapped.
     pub storer: Option<Storer>,
+    /// A program keeps a lock on the directory.
+    pub keeps_lock: bool,
 }
 
 /// A program that has stored into a mapping.
@@ -64,6 +68,7 @@ impl FileUse {
             mappers: self.mappers.join(other.mappers),
             opened_in: self.opened_in.max(other.opened_in),
             storer: self.storer.or(other.storer),
+            keeps_lock: self.keeps_lock || other.keeps_lock,
         }
     }
 }

@@ -73,6 +73,7 @@ fn programs_work_on(series: &str) {
         env!("CARGO_BIN_EXE_fsx2").into(),
         source("tests/kernel/calls.py"),
         source("tests/kernel/events.py"),
+        source("tests/kernel/inner_mounts.py"),
         source("tests/programs/sqlite.sh"),
     ];
     emulate(series, 1, "tests/kernel/programs.sh", &programs);
@@ -146,6 +147,69 @@ fn restarts_pass_waiting_locks_on() {
     let mut script = Command::new(source("tests/kernel/restart.sh"));
     script.arg(pulsar());
     succeeds(script, LIMIT);
+}
+
+/// Runs checks of `syncs.py`. The mount namespace keeps the mounts from getting SYNCFS.
+fn syncs(checks: &[&str]) {
+    let mut script = Command::new("unshare");
+    script.args(["--mount", "--propagation", "slave"]);
+    script.args([source("tests/kernel/syncs.py"), pulsar()]);
+    script.args(checks);
+    succeeds(script, LIMIT);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn syncfs_waits_without_its_request() {
+    syncs(&["changes", "stores", "frozen_daemon", "crowd"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn tripwires_follow_the_life_of_mounts() {
+    syncs(&["restart", "stop", "unmount", "crash"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn syncfs_gives_up_without_a_quorum() {
+    syncs(&["lost_quorum", "stop_without_quorum"]);
+}
+
+fn directory_locks(checks: &[&str]) {
+    let mut script = Command::new(source("tests/kernel/directory_locks.py"));
+    script.arg(pulsar()).args(checks);
+    succeeds(script, LIMIT);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn directory_locks_exclude_other_nodes() {
+    directory_locks(&["modes", "counter", "waiters", "listings"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn directory_locks_outlive_their_daemon() {
+    directory_locks(&["restarts", "crashes", "stops", "overtaken"]);
+}
+
+fn syncs_and_locks_work_on(series: &str) {
+    let module = [source("tests/kernel/nodes.py")];
+    emulate(series, 1, "tests/kernel/syncs.py", &module);
+    emulate(series, 1, "tests/kernel/directory_locks.py", &module);
+}
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel; alone, because it emulates three nodes"]
+fn syncs_and_locks_on_linux_6_1() {
+    syncs_and_locks_work_on("6.1");
+}
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel; alone, because it emulates three nodes"]
+fn syncs_and_locks_on_linux_6_12() {
+    syncs_and_locks_work_on("6.12");
 }
 
 #[test]
