@@ -100,7 +100,7 @@ impl Node {
             Question::Programs(_) => crate::questions::ProgramsReply::default().seal(),
             Question::Users(_) => crate::questions::UsersReply::default().seal(),
             Question::Unmounted((fs, revision)) => {
-                let mount_points = self.mount_gate.promise(&self.config(), fs, revision);
+                let mount_points = self.mount_promises.promise(&self.config(), fs, revision);
                 crate::questions::UnmountedReply { mount_points }.seal()
             }
             Question::Alerts(_) => crate::questions::AlertsReply::default().seal(),

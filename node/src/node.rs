@@ -113,7 +113,7 @@ pub struct Node {
     pub(crate) has_mounts: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Lists the mounts on this node.
     pub(crate) mounted: OnceLock<Box<dyn Fn() -> Vec<MountInfo> + Send + Sync>>,
-    pub(crate) mount_gate: Arc<crate::admin::MountGate>,
+    pub(crate) mount_promises: Arc<crate::admin::MountPromises>,
     pub(crate) tasks: Mutex<JoinSet<()>>,
 }
 

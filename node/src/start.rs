@@ -127,10 +127,8 @@ impl Node {
         let config = cluster.view().borrow().config.clone();
         let id_of = |uuid| (uuid, disk_id(&config, cluster.local(), &uuid));
         let own = devices.iter().map(|device| id_of(device.uuid)).collect();
-        let paths = devices
-            .iter()
-            .map(|device| (device.uuid, device.name.clone()))
-            .collect();
+        let paths = devices.iter();
+        let paths = paths.map(|own| (own.uuid, own.name.clone())).collect();
         let (known, new) = split_devices(devices, &config, cluster.local());
 
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
@@ -185,7 +183,7 @@ impl Node {
             paths: Mutex::new(paths),
             has_mounts: OnceLock::new(),
             mounted: OnceLock::new(),
-            mount_gate: Arc::default(),
+            mount_promises: Arc::default(),
             tasks: Mutex::default(),
             peers: OnceLock::new(),
             cluster,

@@ -26,7 +26,7 @@ pub type MountSearch = Box<dyn Fn(&str) -> Option<Vec<String>> + Send + Sync>;
 
 /// Keeps this node's mounts and a switch apart.
 #[derive(Default)]
-pub(crate) struct MountGate {
+pub(crate) struct MountPromises {
     search: OnceLock<MountSearch>,
     entries: Mutex<VecMap<FsId, Entry>>,
 }
@@ -41,7 +41,7 @@ struct Entry {
 
 /// A mount that is about to be served. Keep this until the [`MountSearch`] finds it.
 pub struct BeginningMount {
-    gate: Arc<MountGate>,
+    promises: Arc<MountPromises>,
     fs: FsId,
     /// The numbering of its file system.
     pub numbering: Numbering,
@@ -49,7 +49,7 @@ pub struct BeginningMount {
 
 impl Drop for BeginningMount {
     fn drop(&mut self) {
-        self.gate
+        self.promises
             .entries
             .lock()
             .entry(self.fs)
@@ -58,7 +58,7 @@ impl Drop for BeginningMount {
     }
 }
 
-impl MountGate {
+impl MountPromises {
     /// Lets a mount begin, or returns the revision that must end first.
     fn enter(self: &Arc<Self>, config: &Config, fs: FsId) -> Result<BeginningMount, Revision> {
         let mut entries = self.entries.lock();
@@ -71,7 +71,7 @@ impl MountGate {
 
         entry.beginning += 1;
         Ok(BeginningMount {
-            gate: self.clone(),
+            promises: self.clone(),
             fs,
             numbering: config.numbering_of(fs),
         })
@@ -102,13 +102,13 @@ impl MountGate {
 impl Node {
     /// Sets the function that finds this node's mounts for a switch.
     pub fn set_mount_search(&self, search: MountSearch) {
-        let _ = self.mount_gate.search.set(search);
+        let _ = self.mount_promises.search.set(search);
     }
 
     /// Waits until no switch can change the inode numbers beneath a new mount.
     pub async fn begin_mount(&self, fs: FsId) -> Outcome<BeginningMount> {
         loop {
-            let revision = match self.mount_gate.enter(&self.config(), fs) {
+            let revision = match self.mount_promises.enter(&self.config(), fs) {
                 Ok(mount) => return Ok(mount),
                 Err(revision) => revision,
             };
@@ -201,35 +201,35 @@ mod tests {
 
     const FS: FsId = FsId(1);
 
-    fn gate_with(mounts: Option<Vec<String>>) -> Arc<MountGate> {
-        let gate = Arc::<MountGate>::default();
-        let _ = gate.search.set(Box::new(move |_| mounts.clone()));
-        gate
+    fn node_with(mounts: Option<Vec<String>>) -> Arc<MountPromises> {
+        let promises = Arc::<MountPromises>::default();
+        let _ = promises.search.set(Box::new(move |_| mounts.clone()));
+        promises
     }
 
     #[test]
     fn promises_and_mounts_exclude_each_other() {
         let mut config = test_config(3, 2, REGION_BLOCKS);
         let revision = config.revision();
-        let gate = gate_with(Some(Vec::new()));
+        let promises = node_with(Some(Vec::new()));
 
-        let mount = gate.enter(&config, FS);
-        assert_eq!(gate.promise(&config, FS, revision), None);
+        let mount = promises.enter(&config, FS);
+        assert_eq!(promises.promise(&config, FS, revision), None);
         drop(mount);
-        assert_eq!(gate.promise(&config, FS, revision), Some(Vec::new()));
-        assert_eq!(gate.enter(&config, FS).err(), Some(revision));
+        assert_eq!(promises.promise(&config, FS, revision), Some(Vec::new()));
+        assert_eq!(promises.enter(&config, FS).err(), Some(revision));
 
         config.epoch = config.epoch.next();
-        assert!(gate.enter(&config, FS).is_ok());
+        assert!(promises.enter(&config, FS).is_ok());
     }
 
     #[test]
     fn a_refusal_holds_no_mount_back() {
         let config = test_config(3, 2, REGION_BLOCKS);
         for mounts in [None, Some(vec!["/mnt".to_owned()])] {
-            let gate = gate_with(mounts.clone());
-            assert_eq!(gate.promise(&config, FS, config.revision()), mounts);
-            assert!(gate.enter(&config, FS).is_ok());
+            let promises = node_with(mounts.clone());
+            assert_eq!(promises.promise(&config, FS, config.revision()), mounts);
+            assert!(promises.enter(&config, FS).is_ok());
         }
     }
 }

@@ -23,6 +23,6 @@ mod timings;
 pub use change::{How, find_node};
 pub use filesystems::describe_balance;
 pub use heal::HEALING_WAIT_S_MIN;
-pub(crate) use inode_numbers::MountGate;
+pub(crate) use inode_numbers::MountPromises;
 pub use inode_numbers::{BeginningMount, MountSearch};
 pub use mkfs::Space;
