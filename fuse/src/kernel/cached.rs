@@ -559,7 +559,7 @@ pub(crate) struct KernelCache {
     asking: AtomicUsize,
     /// Signals the end of a probe.
     answered: Notify,
-    mount_state: Arc<MountState>,
+    pub(super) mount_state: Arc<MountState>,
 }
 
 impl KernelCache {
@@ -628,7 +628,7 @@ impl KernelCache {
         ttl: Duration,
     ) -> Duration {
         // The lock of the names comes before that of a shard.
-        let is_shut = answer.kind == Some(FileKind::Directory) && self.names().is_shut(ino);
+        let is_shut = answer.kind == Some(FileKind::Directory) && self.names().has_barrier(ino);
         let mut shard = self.shard(ino).lock();
         let was_known = shard.inodes.contains_key(&ino);
         let revoked = shard.revoked;

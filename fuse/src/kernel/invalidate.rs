@@ -25,6 +25,7 @@ use super::own_fds::use_own_fds;
 use super::probe::{Probe, ProbeError};
 use super::quiescer::Quiescer;
 use crate::caller::Thread;
+use crate::mount_state::Numbers;
 use fuser::{FileAttr, INodeNo};
 use linux::Device as Number;
 use nix::errno::Errno;
@@ -92,13 +93,17 @@ const REPLY_HEADER_BYTES: usize = 16;
 const PRUNED_MAX: usize = 256;
 
 /// The mount's own descriptor of /dev/fuse, for notifications that `fuser` does not know or whose
-/// result it hides.
+/// result it hides. It takes nodes, and sends their numbers.
 #[derive(Debug)]
-pub(crate) struct Device(File);
+pub(crate) struct Device(File, Numbers);
 
 impl Device {
-    pub(crate) fn new(fd: OwnedFd) -> Self {
-        Device(File::from(fd))
+    pub(crate) fn new(fd: OwnedFd, numbers: Numbers) -> Self {
+        Device(File::from(fd), numbers)
+    }
+
+    pub(crate) fn numbers(&self) -> &Numbers {
+        &self.1
     }
 
     /// Reads one request.
@@ -145,6 +150,7 @@ impl Device {
         // then the name.
         let head = [name.len() as u32, u32::from(expire_only)].map(u32::to_ne_bytes);
         let tail = [head.as_flattened(), name, &[0]].concat();
+        let directory = self.numbers().of(directory);
         has_inode(self.reply(0, FUSE_NOTIFY_INVAL_ENTRY, &[directory], &tail))
     }
 
@@ -156,7 +162,7 @@ impl Device {
     /// Makes the kernel ask for the attributes again. Never waits. Returns whether the kernel has
     /// the inode.
     pub(crate) fn forget_attributes(&self, ino: u64) -> io::Result<bool> {
-        has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, -1i64 as u64, 0]))
+        self.invalidate(ino, -1i64 as u64, 0)
     }
 
     /// Puts all requests without a reply back into the kernel's queue.
@@ -195,8 +201,9 @@ impl Device {
             } else {
                 count
             };
-            let head = [first_word, 0];
-            if let Err(error) = self.send(FUSE_NOTIFY_PRUNE, &[&head, some].concat()) {
+            let mut body = vec![first_word, 0];
+            body.extend(some.iter().map(|ino| self.numbers().of(*ino)));
+            if let Err(error) = self.send(FUSE_NOTIFY_PRUNE, &body) {
                 tracing::debug!(%error, "cannot evict inodes from the kernel's cache");
                 return false;
             }
@@ -208,13 +215,17 @@ impl Device {
 
     /// Drops all pages (and the attributes). Waits for requests that hold pages.
     pub(crate) fn purge_pages(&self, ino: u64) -> io::Result<bool> {
-        has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, 0, 0]))
+        self.invalidate(ino, 0, 0)
     }
 
     /// Like `purge_pages`, for the pages with these bytes. The range must not be empty.
     pub(crate) fn purge_range(&self, ino: u64, bytes: Range<u64>) -> io::Result<bool> {
-        let length = bytes.end - bytes.start;
-        has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, bytes.start, length]))
+        self.invalidate(ino, bytes.start, bytes.end - bytes.start)
+    }
+
+    fn invalidate(&self, ino: u64, offset: u64, length: u64) -> io::Result<bool> {
+        let number = self.numbers().of(ino);
+        has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[number, offset, length]))
     }
 }
 
@@ -310,8 +321,9 @@ impl Invalidator {
         root: INodeNo,
         runtime: Handle,
     ) -> io::Result<Self> {
-        let probe = Arc::new(Probe::new(directory));
-        let device = Arc::new(Device::new(fd));
+        let numbers = cache.mount_state.numbers();
+        let probe = Arc::new(Probe::new(directory, numbers.clone()));
+        let device = Arc::new(Device::new(fd, numbers.clone()));
         let threads: Arc<[AtomicU32; LANES]> = Arc::default();
         let mut lanes = Vec::new();
         let mut lane = |name: &str, number: Option<usize>| {
@@ -331,7 +343,7 @@ impl Invalidator {
                     Ok(own_fd) => {
                         let _ = ready.send(Ok(()));
                         let lane = Lane {
-                            device: Device::new(own_fd),
+                            device: Device::new(own_fd, probe.numbers.clone()),
                             cache,
                             probe,
                             thread,
@@ -573,6 +585,11 @@ impl Invalidator {
     /// For threads with their own descriptors (`own_fds`).
     pub(crate) fn probe(&self) -> Arc<Probe> {
         self.probe.clone()
+    }
+
+    /// Whether the work for one inode can wait behind that for another.
+    pub(crate) fn share_lane(&self, first: u64, second: u64) -> bool {
+        self.lane(first).same_channel(self.lane(second))
     }
 
     /// The queue of the one thread that does all urgent work for an inode.

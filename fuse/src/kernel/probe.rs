@@ -18,20 +18,25 @@
 //! Excludes: when to probe, and how to act on the result (`invalidate`).
 
 use crate::mount::open_inode::open_inode;
+use crate::mount_state::Numbers;
 use fuser::FileAttr;
 use linux::Device;
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, open, openat};
+use nix::fcntl::{AtFlags, OFlag, open};
 use nix::libc;
 use nix::sys::stat::Mode;
 use nix::unistd::{fchownat, gettid};
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
+
+/// How the secret of an invitation begins. The kernel checks no inode's permissions for such names.
+const INVITATION: &str = "trusted.pulsar.guest.";
 
 /// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +76,9 @@ pub(crate) struct Probe {
     retiring: Mutex<HashMap<u32, u64>>,
     /// The threads beside the lanes that are probing.
     guests: RwLock<Vec<u32>>,
+    /// The secrets of the invitations, with the threads that have asked for them.
+    invited: Mutex<HashMap<Vec<u8>, Vec<u32>>>,
+    pub(crate) numbers: Numbers,
 }
 
 /// While this exists, the mount recognises the requests of a thread that is no lane.
@@ -86,15 +94,38 @@ impl Drop for Guest<'_> {
     }
 }
 
+/// While this exists, the thread that asks for the extended attribute `secret` is a guest.
+pub(crate) struct Invitation<'a> {
+    probe: &'a Probe,
+    pub(crate) secret: String,
+}
+
+impl Drop for Invitation<'_> {
+    fn drop(&mut self) {
+        let probe = self.probe;
+        let threads = probe.invited.lock().remove(self.secret.as_bytes());
+        for thread in threads.into_iter().flatten() {
+            probe.replies.lock().remove(&thread);
+            // The thread may have accepted its next invitation already.
+            let mut guests = probe.guests.write();
+            if let Some(index) = guests.iter().position(|guest| *guest == thread) {
+                guests.swap_remove(index);
+            }
+        }
+    }
+}
+
 impl Probe {
     /// `directory`: where the mount is, if that is known.
-    pub(crate) fn new(directory: Option<PathBuf>) -> Self {
+    pub(crate) fn new(directory: Option<PathBuf>, numbers: Numbers) -> Self {
         Probe {
             directories: Mutex::new(directory.into_iter().collect()),
             device: Mutex::default(),
             replies: Mutex::default(),
             retiring: Mutex::default(),
             guests: RwLock::default(),
+            invited: Mutex::default(),
+            numbers,
         }
     }
 
@@ -106,6 +137,35 @@ impl Probe {
             probe: self,
             thread,
         }
+    }
+
+    /// Like `admit_guest`, for a thread of another process. Only the kernel knows its id here.
+    pub(crate) fn invite(&self) -> Invitation<'_> {
+        let secret = format!("{INVITATION}{:x}", RandomState::new().hash_one(()));
+        self.invited
+            .lock()
+            .insert(secret.clone().into(), Vec::new());
+        Invitation {
+            probe: self,
+            secret,
+        }
+    }
+
+    /// Returns whether a request for an extended attribute accepts an invitation.
+    pub(crate) fn accept(&self, thread: u32, name: &[u8]) -> bool {
+        if !name.starts_with(INVITATION.as_bytes()) {
+            return false;
+        }
+        let mut invited = self.invited.lock();
+        let Some(threads) = invited.get_mut(name) else {
+            return false;
+        };
+        // All threads that cannot be seen from here share the id 0.
+        if thread != 0 {
+            threads.push(thread);
+            self.guests.write().push(thread);
+        }
+        true
     }
 
     pub(crate) fn is_guest(&self, thread: u32) -> bool {
@@ -158,7 +218,7 @@ impl Probe {
         let mut failure = Errno::ENOTSUP;
         for directory in &*directories {
             match self.open_root(directory, OFlag::O_RDONLY) {
-                Ok(root) => return open_inode(&root, ino, generation),
+                Ok(root) => return open_inode(&root, self.numbers.of(ino), generation),
                 Err(error) => failure = error,
             }
         }
@@ -194,13 +254,6 @@ impl Probe {
     ) -> nix::Result<T> {
         let inode = self.open(ino, generation)?;
         look(&|| Ok(statx(&inode, libc::AT_STATX_DONT_SYNC)?.1.size))
-    }
-
-    /// Makes the kernel look up a name in a directory. Waits for the directory's lock.
-    pub(crate) fn look_up(&self, directory: u64, generation: u64, name: &[u8]) -> nix::Result<()> {
-        let directory = self.open(directory, generation)?;
-        let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        openat(&directory, name, flags, Mode::empty()).map(drop)
     }
 
     /// Makes the kernel mark an inode as bad, so that it fails all further calls by itself. Returns
