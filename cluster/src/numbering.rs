@@ -36,7 +36,7 @@ const MARK: u64 = 1 << 55;
 /// the lower halves of a hundred mirrors begin 20 million blocks apart or more.
 const GOLDEN: u32 = 0x9e37_79b9;
 
-/// The mirrors below this one leave room for a slot in a double.
+/// The mirrors below this one leave space for a slot in a double.
 pub const FIRST_FAR_MIRROR: u32 = 1 << (NEAR_SLOT_SHIFT - INDEX_BITS);
 /// The key of `.snapshots`. No snapshot has this slot. Higher keys belong to no file, and are their
 /// own numbers.
