@@ -89,6 +89,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "services::checkpoints::shell::keep::Manifest",
     // From a daemon to its successor, and to its helpers.
     "daemon::mounts::restore::rebind::Order",
+    "fuse::helper::orders::Order",
     "sld::absence::record::GrantEntry",
     "daemon::mounts::keep::restart::Saved<fuse::OldTables>",
     "daemon::mounts::keep::restart::Saved<fuse::SavedMount>",
@@ -197,11 +198,6 @@ pub(crate) const UNPROMISED: &[&str] = &[
     "daemon::settings::listen::Place",
     // A daemon and its own processes run the same program.
     "cluster::numbering::Numbering",
-    "fuse::helper::orders::Action",
-    "fuse::helper::orders::Inode",
-    "fuse::helper::orders::Order",
-    "fuse::helper::look_up::LookUp",
-    "fuse::helper::tripwire::TripwireStep",
     "fuse::echo::Refusal",
     "fuse::echo::orders::Answer",
     "fuse::echo::orders::Failure",
