@@ -120,7 +120,8 @@ fn obey(
     match action {
         Action::LookUp(look_up) => look_up.obey(&mount, *inode),
         Action::WriteBack => {
-            // The kernel takes no descriptor of `fsmount` for a file handle, but a working directory.
+            // The kernel takes no descriptor of `fsmount` for a file handle, but a working
+            // directory.
             fchdir(mount)?;
             let file = open_inode_with(&CWD, inode.node, inode.generation, OPEN_FLAGS)?;
             Ok(rustix::fs::fdatasync(file)?)

@@ -249,7 +249,8 @@ pub(crate) fn raise_read_ahead(device: Device) {
 }
 
 /// Lets a mount without a block device keep some dirty pages. Older kernels grant it only its share
-/// of the machine's recent write-backs. So they write its first page at once, and make the writer wait.
+/// of the machine's recent write-backs. So they write its first page at once, and make the writer
+/// wait.
 pub(crate) fn allow_dirty_pages(device: Device) -> io::Result<()> {
     // This percentage of the machine's limit is also the most that FUSE gets.
     const SHARE: &[u8] = b"1";

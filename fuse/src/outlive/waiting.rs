@@ -57,7 +57,8 @@ enum Kind {
     /// The kernel writes back a mapped page. That is repeatable, but the kernel never repeats it,
     /// and no program gets its error.
     Page,
-    /// The kernel writes a tripwire. That is repeatable, and an error for its page reaches `syncfs`.
+    /// The kernel writes a tripwire. That is repeatable, and an error for its page reaches
+    /// `syncfs`.
     Tripwire,
     /// It is repeatable, and often in flight for hours.
     LockWait,

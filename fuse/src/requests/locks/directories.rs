@@ -386,7 +386,8 @@ impl Right {
         }
 
         match self.settle(&mut proxy).await {
-            // The lock that is in the way keeps the opener out as well, and the contest tries again.
+            // The lock that is in the way keeps the opener out as well, and the contest tries
+            // again.
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
                 return Ok(Taken::WithoutProxy(error));
             }

@@ -217,7 +217,8 @@ impl Context {
     }
 
     /// The kernel keeps an error until somebody calls `syncfs`, even long after the changes have
-    /// become durable. So only a waiting caller gets one, if the next tripwire can catch the others.
+    /// become durable. So only a waiting caller gets one, if the next tripwire can catch the
+    /// others.
     async fn give_up_trip(&self) -> Outcome {
         let is_set = self.await_tripwire().await;
         let search = self.runtime.spawn_blocking(SyncCall::under_way);

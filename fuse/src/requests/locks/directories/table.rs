@@ -212,7 +212,8 @@ impl Directory {
         (self.opens.lock().last_opened.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)
     }
 
-    /// The handles through which programs may have locked, unless an earlier call has returned them.
+    /// The handles through which programs may have locked, unless an earlier call has returned
+    /// them.
     pub(super) fn take_suspects(&self) -> Vec<FileHandle> {
         let mut opens = self.opens.lock();
         if std::mem::replace(&mut opens.has_blocked, true) {
