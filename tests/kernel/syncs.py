@@ -89,6 +89,24 @@ def stores(name):
         pages.close()
 
 
+def cached_pages(name):
+    """As LMDB does, a program writes through its descriptor, and reads through a mapping. The periodic write-back trips the wire too."""
+    count = 256
+    write(f"{name}/file", "0" * count * mmap.PAGESIZE)
+    with opened(f"{mount(1)}/{name}/file", os.O_RDWR) as file, mmap.mmap(file, 0) as pages:
+        assert pages[::mmap.PAGESIZE] == b"0" * count
+        # The kernel's attributes expire meanwhile.
+        time.sleep(1.5)
+        os.pwrite(file, b"1", 0)
+        assert syncfs(file) == 0
+
+        flags = ctypes.create_string_buffer(count)
+        start = ctypes.addressof(ctypes.c_char.from_buffer(pages))
+        assert libc.mincore(ctypes.c_void_p(start), ctypes.c_size_t(len(pages)), flags) == 0
+        assert sum(flag & 1 for flag in flags.raw) >= count // 2
+        assert pages[0:1] == b"1"
+
+
 def crowd(name):
     """Calls overlap with each other, and with the setups of tripwires. The daemon dies amid them."""
     confirmed = []
@@ -262,4 +280,4 @@ def quiet_kernel(_):
 
 # From Linux 7.0 on, `sync` waits for no flusher of FUSE.
 OF_THE_MACHINE = [plain_sync, whole_machine, quiet_kernel] if IS_EMULATED and KERNEL < (7, 0) else []
-main([changes, stores, restart, stop, unmount, frozen_daemon, crowd, crash, lost_quorum, stop_without_quorum, *OF_THE_MACHINE])
+main([changes, stores, cached_pages, restart, stop, unmount, frozen_daemon, crowd, crash, lost_quorum, stop_without_quorum, *OF_THE_MACHINE])

@@ -144,6 +144,9 @@ impl Context {
         if handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle)) {
             return Err(Errno::EIO);
         }
+        if self.discard_attributes_for_trip(thread, ino.0) {
+            return Ok((Duration::ZERO, self.live_attributes(&attributes)));
+        }
 
         if !self.invalidator.is_guest(thread) {
             self.purge_before_size(thread, &attributes).await;

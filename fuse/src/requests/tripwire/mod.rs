@@ -74,6 +74,8 @@ pub(crate) struct Tripwires {
     is_used: AtomicBool,
     /// By node: all whose files are open.
     trips: Mutex<HashMap<u64, Arc<Trip>>>,
+    /// The files whose stores a trip is fetching.
+    fetching: Mutex<Vec<u64>>,
     next_node: AtomicU64,
     setup: Mutex<Option<Setup>>,
     /// Held during a setup. It has the time at which the last one has failed.
@@ -97,6 +99,7 @@ impl Tripwires {
             is_set: AtomicBool::new(false),
             is_used: AtomicBool::new(false),
             trips: Mutex::default(),
+            fetching: Mutex::default(),
             next_node: AtomicU64::new(FIRST_NODE + start),
             setup: Mutex::default(),
             last_failure: tokio::sync::Mutex::default(),

@@ -9,7 +9,8 @@
 
 use super::setup::TripwireFile;
 use super::{SyncTrouble, Tripwires};
-use crate::caller::SyncCall;
+use crate::caller::{SyncCall, Thread};
+use crate::helper;
 use crate::requests::context::{Context, STUCK_POLL_INTERVAL};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::upcalls::MountUpcalls;
@@ -74,7 +75,24 @@ impl Trip {
     }
 }
 
+/// A file whose stores a trip is fetching.
+struct Fetching<'a>(&'a Tripwires, u64);
+
+impl Drop for Fetching<'_> {
+    fn drop(&mut self) {
+        let mut fetching = self.0.fetching.lock();
+        if let Some(at) = fetching.iter().position(|node| *node == self.1) {
+            fetching.swap_remove(at);
+        }
+    }
+}
+
 impl Tripwires {
+    fn begin_fetch(&self, node: u64) -> Fetching<'_> {
+        self.fetching.lock().push(node);
+        Fetching(self, node)
+    }
+
     pub(super) fn trip(&self, node: u64) -> Arc<Trip> {
         self.trips.lock().entry(node).or_default().clone()
     }
@@ -136,6 +154,21 @@ impl TripwireFile<'_> {
 }
 
 impl Context {
+    /// Makes the kernel discard the reply to a GETATTR, if the process checks its permission to
+    /// fetch a file's stores for a trip. Returns whether the kernel will do that.
+    ///
+    /// A new time would make the kernel drop all pages of the file, and write the dirty ones back
+    /// one by one. So each mapped file that changes would lose its cache every 30 s.
+    pub(crate) fn discard_attributes_for_trip(&self, thread: u32, node: u64) -> bool {
+        if !self.tripwires.are_needed() || !self.tripwires.fetching.lock().contains(&node) {
+            return false;
+        }
+        if Thread(thread).program().as_deref() != Some(helper::program::NAME) {
+            return false;
+        }
+        matches!(self.invalidator.device().forget_attributes(node), Ok(true))
+    }
+
     /// The first of the two requests flushes for both.
     async fn outcome(&self, node: u64, trip: &Trip) -> Outcome {
         trip.has_begun.store(true, SeqCst);
@@ -171,6 +204,7 @@ impl Context {
         // No request announces the next store, so its tripwire must be there already.
         if files.is_empty() || self.await_tripwire().await {
             for node in files {
+                let _fetching = self.tripwires.begin_fetch(node);
                 self.fetch_stores(node).await;
             }
         } else {
