@@ -13,6 +13,7 @@ use crate::mount::private::Superblock;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::CWD;
 use rustix::process::{chdir, fchdir};
@@ -21,9 +22,12 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// The name under which `pulsar` runs [`main`].
 pub const NAME: &str = "pulsar-helper";
+/// The pause after the kernel has refused a descriptor or a thread.
+const SHORTAGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Node 1 of the private mount.
 pub(super) type PrivateMount = Arc<OwnedFd>;
@@ -48,10 +52,18 @@ pub fn main() -> io::Result<()> {
     // A daemon that restarts forgets its children, and would never reap this one.
     nix::unistd::daemon(true, false)?;
 
+    // Each proxy takes a descriptor.
+    let _ = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+
     let connections = Mutex::new(Connections::default());
     std::thread::scope(|scope| {
         for stream in listener.incoming() {
-            let stream = stream?;
+            // Without this loop, the daemon's further orders would wait for ever.
+            let Ok(stream) = stream.map(Arc::new) else {
+                std::thread::sleep(SHORTAGE_PAUSE);
+                continue;
+            };
             if require_own_user(&stream).is_err() {
                 continue;
             }
@@ -60,10 +72,16 @@ pub fn main() -> io::Result<()> {
             counts.open += 1;
             counts.accepted += 1;
             drop(counts);
-            std::thread::Builder::new().spawn_scoped(scope, || {
-                let _ = serve(stream);
-                exit_if_deserted(&connections);
-            })?;
+            let connections = &connections;
+            let spawn = |stream| {
+                std::thread::Builder::new().spawn_scoped(scope, move || {
+                    let _ = serve(stream);
+                    exit_if_deserted(connections);
+                })
+            };
+            while spawn(stream.clone()).is_err() {
+                std::thread::sleep(SHORTAGE_PAUSE);
+            }
         }
         Ok(())
     })
@@ -86,13 +104,14 @@ fn exit_if_deserted(connections: &Mutex<Connections>) {
     }
 }
 
-fn serve(mut stream: UnixStream) -> io::Result<()> {
+fn serve(stream: Arc<UnixStream>) -> io::Result<()> {
     // Each thread needs a working directory of its own.
     unshare(CloneFlags::CLONE_FS)?;
+    let mut stream = &*stream;
     let mut tripwire = None;
     loop {
         let mut buffer = [0; MESSAGE_BYTES_MAX];
-        let (length, mut fds) = linux::socket::receive(&stream, &mut buffer)?;
+        let (length, mut fds) = linux::socket::receive(stream, &mut buffer)?;
         let Some(fuse) = fds.pop() else {
             return Ok(());
         };
