@@ -2,10 +2,15 @@
 
 use super::Thread;
 use linux::Device;
+use std::collections::BTreeSet;
 use std::io;
 
 /// A copy of `/proc/locks`.
 pub(crate) struct Flocks(String);
+
+fn inode_text(Device(major, minor): Device, number: u64) -> String {
+    format!("{major:02x}:{minor:02x}:{number}")
+}
 
 impl Flocks {
     /// This takes some milliseconds, but waits for no mount.
@@ -16,12 +21,32 @@ impl Flocks {
         if !Thread::are_all_seen() {
             return Err(io::ErrorKind::Unsupported.into());
         }
+        Flocks::read_visible()
+    }
+
+    /// Like `read`, but accepts a table without the locks of other process namespaces.
+    pub(crate) fn read_visible() -> io::Result<Flocks> {
         std::fs::read_to_string("/proc/locks").map(Flocks)
     }
 
+    /// Whether a process waits for a lock on an inode.
+    pub(crate) fn has_waiter(&self, device: Device, number: u64) -> bool {
+        self.awaited(device).contains(&number)
+    }
+
+    /// The numbers of a device's inodes for whose locks processes wait.
+    pub(crate) fn awaited(&self, Device(major, minor): Device) -> BTreeSet<u64> {
+        let device = format!("{major:02x}:{minor:02x}:");
+        let wanted = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+            [_, "->", "FLOCK", _, _, _, inode, ..] => inode.strip_prefix(&device)?.parse().ok(),
+            _ => None,
+        };
+        self.0.lines().filter_map(wanted).collect()
+    }
+
     /// The processes that have taken the locks on an inode. They may have ended since.
-    pub(crate) fn takers(&self, Device(major, minor): Device, number: u64) -> Vec<Thread> {
-        let inode = format!("{major:02x}:{minor:02x}:{number}");
+    pub(crate) fn takers(&self, device: Device, number: u64) -> Vec<Thread> {
+        let inode = inode_text(device, number);
         let taker = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
             [_, "FLOCK", _, _, pid, locked, ..] if locked == inode => pid.parse().ok().map(Thread),
             _ => None,

@@ -1,11 +1,13 @@
 //! The *proxies*: the locks that the process holds on directories in place of other nodes
 //! (`requests::locks::directories`).
 //!
-//! Invariant: the proxies outlive a daemon for as long as programs wait for the next one.
+//! Invariant: the proxies outlive a daemon for as long as programs wait for the next one, or for
+//! one of these locks.
 
 use super::Helper;
 use super::orders::{Action, Inode, OPEN_FLAGS};
 use super::program::PrivateMount;
+use crate::caller::Flocks;
 use crate::mount::open_inode::open_inode_with;
 use nix::fcntl::OFlag;
 use parking_lot::Mutex;
@@ -91,8 +93,8 @@ fn open(inode: Inode, kind: LockKind, mount: PrivateMount) -> io::Result<Proxy> 
     })
 }
 
-/// Returns when another daemon serves the mount, or nobody waits for one. Without proxies, it
-/// returns at once.
+/// Returns when another daemon serves the mount, or nobody waits for one or for a lock. Without
+/// proxies, it returns at once.
 pub(super) fn await_next_daemon() {
     loop {
         let Some(proxy) = PROXIES.lock().values().next().cloned() else {
@@ -104,8 +106,25 @@ pub(super) fn await_next_daemon() {
 
         std::thread::sleep(ACCEPT_TIME);
         // The descriptor keeper may fail single requests, and still wait for a daemon.
-        if !matches!(answer, Err(Errno::IO | Errno::INTR)) {
+        let is_awaited = matches!(answer, Err(Errno::IO | Errno::INTR));
+        if !is_awaited && (answer.is_ok() || !has_waiters()) {
             return;
         }
     }
+}
+
+/// Whether the end of the proxies would give a program the lock that another node may have.
+fn has_waiters() -> bool {
+    let flocks = match Flocks::read_visible() {
+        Ok(flocks) => flocks,
+        Err(error) => return linux::look::is_shortage(&error),
+    };
+    let proxies = Vec::from_iter(PROXIES.lock().values().cloned());
+    proxies.iter().any(|proxy| {
+        let how = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        statx(&proxy.directory, "", how, StatxFlags::INO).is_ok_and(|found| {
+            let device = linux::Device(found.stx_dev_major, found.stx_dev_minor);
+            flocks.has_waiter(device, found.stx_ino)
+        })
+    })
 }
