@@ -9,7 +9,7 @@
 
 use super::History;
 use crate::api::ObjectId;
-use crate::locks::{LockKind, LockRange, LockTarget};
+use crate::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use cluster::Epoch;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +20,8 @@ const TARGETS_MAX: usize = 16_384;
 const RANGES_MAX: usize = 16;
 /// The maximum number of grants in one list, which must fit into a message.
 const LIST_MAX: usize = 2 * TARGETS_MAX;
+/// The rights to all directories share this many targets.
+const DIRECTORY_TARGETS: u64 = 256;
 
 /// A lock without its owner, or the answer that no other lock conflicts with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -33,6 +35,28 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// The form in which the record has this grant. A backup can open more directories than there
+    /// are targets, which would cost an absent node all its locks. So the right to a directory
+    /// counts as one byte of an object that does not exist, where it rounds as any range does.
+    fn folded(self) -> Grant {
+        let is_right =
+            self.target.space == LockSpace::Flock && self.range == LockRange::OF_DIRECTORY;
+        match self.target.object {
+            ObjectId::Inode(ino) if is_right => Grant {
+                target: LockTarget {
+                    object: ObjectId::Inode(u64::MAX - ino % DIRECTORY_TARGETS),
+                    space: LockSpace::Record,
+                },
+                kind: self.kind,
+                range: LockRange {
+                    start: ino,
+                    end: ino,
+                },
+            },
+            _ => self,
+        }
+    }
+
     fn conflicts_with(self, other: Grant) -> bool {
         let is_exclusive = self.kind == LockKind::Write || other.kind == LockKind::Write;
         self.target == other.target && is_exclusive && self.range.overlaps(other.range)
@@ -67,8 +91,9 @@ impl Granted {
 
         let mut objects = BTreeSet::new();
         for lock in held {
-            let mut rivals = by_target.get(&lock.target).into_iter().flatten();
-            if rivals.any(|rival| rival.conflicts_with(lock)) {
+            let folded = lock.folded();
+            let mut rivals = by_target.get(&folded.target).into_iter().flatten();
+            if rivals.any(|rival| rival.conflicts_with(folded)) {
                 objects.insert(lock.target.object);
             }
         }
@@ -94,6 +119,7 @@ impl Grants {
 
     /// Notes a grant in the current epoch. Returns that epoch, unless it has had the grant already.
     pub(crate) fn note(&mut self, grant: Grant) -> Option<Epoch> {
+        let grant = grant.folded();
         let mut noted = None;
         self.0.update((grant.target, grant.kind), |ranges, epoch| {
             // A database takes the same few locks again and again.
@@ -199,7 +225,6 @@ impl Ranges {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::locks::LockSpace;
     use cluster::testing::Rng;
 
     fn exclusive(file: u64, start: u64, end: u64) -> Grant {
@@ -217,6 +242,31 @@ mod tests {
     fn costs(grants: &Grants, epoch: u64, lock: Grant) -> bool {
         let granted = Granted::of([grants.after(Epoch(epoch))]);
         !granted.is_complete || !granted.conflicts([lock].into_iter()).is_empty()
+    }
+
+    #[test]
+    fn opened_directories_cost_no_other_lock() {
+        let right = |directory| Grant {
+            target: LockTarget {
+                object: ObjectId::Inode(directory),
+                space: LockSpace::Flock,
+            },
+            kind: LockKind::Write,
+            range: LockRange::OF_DIRECTORY,
+        };
+        let mut grants = Grants::default();
+        grants.begin_epoch(Epoch(1));
+        for directory in (0..1000).map(|number| 3 * number) {
+            grants.note(right(directory));
+        }
+        assert!((0..3000).all(|ino| costs(&grants, 0, right(ino)) == (ino % 3 == 0)));
+
+        let walked = 10_000..10_000 + 2 * TARGETS_MAX as u64;
+        for directory in walked.clone() {
+            grants.note(right(directory));
+        }
+        assert!(!costs(&grants, 0, exclusive(10_000, 0, 0)));
+        assert!(walked.step_by(997).all(|ino| costs(&grants, 0, right(ino))));
     }
 
     #[test]

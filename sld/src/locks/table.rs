@@ -39,6 +39,10 @@ impl LockRange {
         end: u64::MAX,
     };
 
+    /// Marks the right to a directory among the locks of `flock`, which otherwise have all bytes. A
+    /// mere open takes such a right.
+    pub const OF_DIRECTORY: LockRange = LockRange { start: 0, end: 0 };
+
     /// Whether the two ranges have a byte in common.
     pub fn overlaps(self, other: LockRange) -> bool {
         self.start <= other.end && other.start <= self.end
