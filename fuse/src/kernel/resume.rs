@@ -45,7 +45,7 @@ impl Greeting {
         let flags = (config.capabilities() | InitFlags::FUSE_INIT_EXT).bits();
         Greeting {
             version: (version.0, version.1),
-            flags,
+            flags: flags | Greeting::KNOWS_SYNCFS,
             is_recent: true,
         }
     }

@@ -17,6 +17,16 @@ pub(crate) struct Greeting {
 }
 
 impl Greeting {
+    /// No kernel has this flag. It says that the daemon which has answered `INIT` knows
+    /// `FUSE_HAS_SYNCFS`. Version 1.0.0-rc.4 records that offer, but does not accept it.
+    pub(crate) const KNOWS_SYNCFS: u64 = 1 << 63;
+
+    /// Whether the kernel sends SYNCFS even without a block device.
+    pub(crate) fn sends_syncfs(self) -> bool {
+        let both = InitFlags::FUSE_HAS_SYNCFS.bits() | Greeting::KNOWS_SYNCFS;
+        self.flags & both == both
+    }
+
     /// Whether the kernel can send requests a second time, as Linux can since 6.9.
     pub(crate) fn can_resend(self) -> bool {
         self.flags & InitFlags::FUSE_HAS_RESEND.bits() != 0
@@ -88,4 +98,24 @@ pub(crate) struct LastEcho {
     pub(crate) process: u32,
     /// The process namespace in which that id counts.
     pub(crate) namespace: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_accepted_offer_brings_syncfs() {
+        let sends = |flags| {
+            let greeting = Greeting {
+                version: (7, 47),
+                flags,
+                is_recent: true,
+            };
+            greeting.sends_syncfs()
+        };
+        let offer = InitFlags::FUSE_HAS_SYNCFS.bits();
+        assert!(sends(offer | Greeting::KNOWS_SYNCFS));
+        assert!(!sends(offer) && !sends(Greeting::KNOWS_SYNCFS));
+    }
 }

@@ -57,7 +57,8 @@ impl Fuse {
         }
 
         // From FUSE 7.47 on, the kernel then sends SYNCFS without a block device too.
-        if config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS).is_ok() {
+        let _ = config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS);
+        if greeting.sends_syncfs() {
             cx.tripwires.dismiss();
         }
         if greeting.is_recent {
