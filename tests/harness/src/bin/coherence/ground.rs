@@ -47,6 +47,11 @@ impl Grounds {
         })
     }
 
+    /// The paths of a file beside the directories, through each node's mount.
+    pub(crate) fn paths(&self, name: &str) -> Vec<PathBuf> {
+        self.roots.iter().map(|root| root.join(name)).collect()
+    }
+
     pub(crate) fn made(&self) -> u32 {
         self.made.load(Ordering::SeqCst)
     }

@@ -20,9 +20,12 @@
 //!
 //! No promise covers the results that the kernel returns without asking (`looks::truth`,
 //! docs/reference/semantics.md). Such looks are run in only a few rounds, and counted separately.
+//!
+//! Before the cells, readers on all nodes follow a growing and a truncated log (`logs`).
 
 mod changes;
 mod ground;
+mod logs;
 mod looks;
 
 use changes::CHANGES;
@@ -30,6 +33,7 @@ use clap::Parser;
 use ground::{Ground, Grounds};
 use harness::FOUND;
 use harness::cluster::clock;
+use logs::Log;
 use looks::{FILLING, LOOKS, Observation, View};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -68,6 +72,9 @@ struct Args {
     /// spend most of its time on that.
     #[arg(long)]
     brief: bool,
+    /// How long readers follow each log (`growing-log:readers`, `truncated-log:readers`).
+    #[arg(long, default_value_t = 2)]
+    log_seconds: u64,
 }
 
 /// In one of this many rounds, all nodes do all looks before the change, and their results must
@@ -153,6 +160,8 @@ struct Matrix<'a> {
     failed: AtomicBool,
     /// Looks before a change that had different results on two nodes. These are also stale.
     disagreements: AtomicU32,
+    /// For each log that was read: whether it has shown zeros.
+    logs: Vec<bool>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -401,6 +410,26 @@ impl Matrix<'_> {
         }
     }
 
+    /// Runs the readers of the logs. Cells beside them would preempt them too often.
+    fn read_logs(&mut self) -> io::Result<()> {
+        for (name, log) in [
+            ("growing-log:readers", Log::Growing),
+            ("truncated-log:readers", Log::Truncated),
+        ] {
+            if self.args.deaf || !name.contains(&self.args.only) {
+                continue;
+            }
+
+            let time = Duration::from_secs(self.args.log_seconds);
+            let reads = log
+                .follow(&self.grounds.paths(name), time)
+                .map_err(|error| io::Error::other(format!("{name}: {error}")))?;
+            println!("{name}: {reads}");
+            self.logs.push(reads.are_wrong());
+        }
+        Ok(())
+    }
+
     /// Finds the cells, and runs them all.
     fn run(&mut self) -> io::Result<()> {
         for (number, what) in CHANGES.into_iter().enumerate() {
@@ -504,7 +533,8 @@ impl Matrix<'_> {
         }
 
         let mut lacking = Vec::new();
-        if least < self.args.rounds {
+        let has_only_logs = cells == 0 && !self.logs.is_empty();
+        if least < self.args.rounds && !has_only_logs {
             lacking.push("not all rounds could run".to_owned());
         }
         if self.args.only.is_empty() && cells != PROMISED {
@@ -527,7 +557,7 @@ impl Matrix<'_> {
             eprintln!("coherence: {what}");
         }
 
-        match stale > 0 || disagreements > 0 {
+        match stale > 0 || disagreements > 0 || self.logs.contains(&true) {
             // A stale result counts even if some cells were not tested.
             true if lacking.is_empty() || !self.args.deaf => FOUND,
             false if lacking.is_empty() => 0,
@@ -584,8 +614,9 @@ fn main() -> ExitCode {
         rows,
         failed: AtomicBool::new(false),
         disagreements: AtomicU32::new(0),
+        logs: Vec::new(),
     };
-    let result = matrix.run();
+    let result = matrix.read_logs().and_then(|()| matrix.run());
     if let Err(error) = &result {
         eprintln!("coherence: {error}");
     }
