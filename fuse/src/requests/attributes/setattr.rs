@@ -120,6 +120,10 @@ impl Fuse {
             if change != SetAttributes::default() {
                 result = metadata.finish(result).await;
             }
+            if let (Ok(resized), Some(_)) = (&mut result, size) {
+                // The box keeps the futures of all other changes small.
+                Box::pin(cx.follow_later_cut(resized)).await;
+            }
             let result = result.map_err(|error| cx.vanished.note(thread, error));
             cx.attributes_set(start, thread, result, reply);
         });

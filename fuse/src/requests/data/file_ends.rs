@@ -7,9 +7,12 @@
 //! - The old pages of a file go before the kernel gets a new size.
 //! - A READ ends short only when the kernel's size lies no further. The kernel would adopt that end
 //!   by itself, but not after an invalidation or beside a truncation (`fuse_read_update_size`).
+//! - After its reply, a truncation waits for the pages of READs, and its kernel takes no other size
+//!   meanwhile (`fuse_do_setattr`). So the reply has no size that another node has cut already, and
+//!   a READ keeps the data that such a cut takes away later.
 //!
 //! Excludes: a reader that has found its page, and is preempted until the size has changed. No
-//! request shows it.
+//! request shows it. And a READ that has never seen the size with which a call waits. It fails.
 
 use crate::caller::Thread;
 use crate::kernel::cached::Data;
@@ -17,6 +20,7 @@ use crate::kernel::invalidate::{Device, Invalidator};
 use crate::kernel::notifier::Notifier;
 use crate::kernel::quiescer::Quiescer;
 use crate::requests::context::Context;
+use fs::ops::data::FileData;
 use fs::{Attributes, FsError};
 use fuser::OpenFlags;
 use std::sync::Arc;
@@ -27,6 +31,8 @@ use tokio::time::{Instant, sleep, timeout};
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long it also waits for threads that may have processed their replies long ago.
 const PATIENCE: Duration = Duration::from_millis(5);
+/// After this time it may return the data of an earlier attempt.
+const STUCK: Duration = Duration::from_millis(100);
 /// After this time it fails. The kernel repeats a failed read-ahead.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -54,6 +60,8 @@ impl FileEnds {
 pub(super) struct ShortRead {
     /// When the first one was refused, and where the last one has ended.
     refused: Option<(Instant, u64)>,
+    /// The data of the last one that has reached furthest.
+    longest: Option<FileData>,
 }
 
 impl Context {
@@ -87,6 +95,16 @@ impl Context {
                 () = Box::pin(self.purge_old_pages(node)) => {}
                 () = Box::pin(self.purger.until_place_is_needed(writer, flags)) => {}
             }
+        }
+    }
+
+    /// Call this just before the reply to a truncation. Another node may have cut the file further
+    /// while this call has waited, for example for its push.
+    pub(crate) async fn follow_later_cut(&self, resized: &mut Attributes) {
+        if let Ok(found) = self.fs.attributes(resized.ino).await
+            && found.size < resized.size
+        {
+            *resized = found;
         }
     }
 
@@ -143,6 +161,32 @@ impl Context {
             sleep(PAUSE + waited / 4).await;
         }
         Ok(false)
+    }
+
+    /// Takes the data of a refused attempt. Returns that of an earlier one, if the kernel keeps a
+    /// size that only this reaches. The file has had it since the READ began.
+    pub(super) async fn earlier_data(
+        &self,
+        node: u64,
+        offset: u64,
+        refused: FileData,
+        attempts: &mut ShortRead,
+    ) -> Option<FileData> {
+        let longest = attempts.longest.as_ref().map_or(0, FileData::len);
+        if refused.len() >= longest {
+            attempts.longest = Some(refused);
+            return None;
+        }
+
+        let (since, _) = attempts.refused?;
+        if since.elapsed() < STUCK {
+            return None;
+        }
+        let has_larger = self.has_larger_size(node, offset + longest);
+        if timeout(READ_WAIT_MAX, has_larger).await.unwrap_or(true) {
+            return None;
+        }
+        attempts.longest.take()
     }
 
     /// Returns false only after the kernel has dropped the replies that are on their way, or if it

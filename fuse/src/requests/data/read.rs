@@ -145,6 +145,15 @@ impl Context {
                 self.finish_page_fill(fill, offset, &data);
                 return Ok(data);
             }
+
+            let earlier = Box::pin(self.earlier_data(ino.0, offset, data, &mut attempts));
+            if let Some(data) = earlier.await {
+                // A purge may have begun since that attempt, and has cleared its record.
+                self.cache
+                    .record_pages(start, ino.0, thread.0, data.version());
+                self.finish_page_fill(fill, offset, &data);
+                return Ok(data);
+            }
         }
     }
 }

@@ -41,7 +41,7 @@ fn program(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str], e
 
 /// Runs a program that must find no difference.
 #[track_caller]
-fn good(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str]) {
+pub(super) fn good(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str]) {
     program(cluster, path, dirs, args, 0);
 }
 

@@ -197,13 +197,13 @@ fn trace(request: impl Into<i64>, thread: Pid) -> bool {
 }
 
 /// The threads with which a daemon asks its kernel. They stand still for as long as this exists.
-struct HeldLanes {
+pub(super) struct HeldLanes {
     daemon: Pid,
     lanes: Vec<Pid>,
 }
 
 impl HeldLanes {
-    fn of(cluster: &RealCluster, node: usize) -> HeldLanes {
+    pub(super) fn of(cluster: &RealCluster, node: usize) -> HeldLanes {
         let pid = |text: &str| Pid::from_raw(text.parse().expect("a number"));
         let record = cluster
             .dir()
