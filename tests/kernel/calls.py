@@ -244,42 +244,6 @@ def opposite_resizes():
     assert os.fstat(files[0]).st_size == os.fstat(files[1]).st_size
 
 
-def read_beside(change, seconds):
-    """Two programs on each node read a log again and again. One of them keeps its descriptor."""
-    end = time.time() + seconds
-
-    def read(path, reopens):
-        log = os.open(path, os.O_RDONLY)
-        while time.time() < end:
-            if reopens:
-                os.close(log)
-                log = os.open(path, os.O_RDONLY)
-            assert 0 not in os.pread(log, 1 << 20, 0), f"{path} has shown zeros"
-            time.sleep(0.001)
-
-    with beside(change), ThreadPoolExecutor(4) as readers:
-        list(readers.map(read, ["log", f"{far}/log"] * 2, [False, False, True, True]))
-
-
-def growing_log():
-    """Readers get no zeros in place of the lines that are being appended."""
-    log = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-    read_beside(lambda: (os.write(log, b"x" * 71 + b"\n"), time.sleep(0.002)), 6)
-
-
-def truncated_log():
-    """Readers get no zeros while the other node, or their own, empties a log."""
-    logs = [os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) for path in ["log", f"{far}/log"]]
-
-    def rotate():
-        for log in logs:
-            os.write(logs[0], b"x" * 20_000)
-            time.sleep(0.002)
-            os.ftruncate(log, 0)
-
-    read_beside(rotate, 6)
-
-
 def asynchronous_writes():
     """Asynchronous writes reach a busy mapping. They also end if they take all places for background requests."""
     setup, submit, get_events = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}[os.uname().machine]

@@ -49,7 +49,7 @@ push_and_repack() {
 }
 
 for name in own_writes write_after_store asynchronous_writes asynchronous_ends lmdb moved_directories removed_files \
-    shared_stores waiting_opens asynchronous_overwrites opposite_resizes writers_beside_write_back growing_log truncated_log; do
+    shared_stores waiting_opens asynchronous_overwrites opposite_resizes writers_beside_write_back; do
     check $name calls.py "${mounts[@]}" $name
 done
 check inner_mounts inner_mounts.py "${mounts[@]}"
@@ -64,7 +64,7 @@ fi
 # This reports a loss, which the crash must not find.
 check conflicting_stores calls.py "${mounts[@]}" conflicting_stores
 # More jobs would delay the looks so much that their rounds would not count.
-check coherence coherence "${mounts[@]}" --rounds 1 --brief --jobs 1 --waiting-jobs 0
+check coherence coherence "${mounts[@]}" --rounds 1 --brief --jobs 1 --waiting-jobs 0 --log-seconds 6
 # These come last, because they turn the setting `events` on.
 for name in scenes exchanges random_changes saves last_write other_mounts killed_echo watcher_crashes read_only; do
     check events_$name events.py "$pulsar" "$dir" $name
