@@ -8,7 +8,7 @@ use crate::report::names::{show_name, show_path};
 use crate::report::status::{SCHEMA_VERSION, node_name};
 use cluster::config::Config;
 use fs::Ino;
-use sld::locks::{LockKind, LockSpace};
+use sld::locks::{LockKind, LockRange, LockSpace};
 use sld::{LockUse, ObjectId, PolledLock};
 use std::time::Duration;
 
@@ -19,12 +19,22 @@ const DATABASE_WAITS_MAX: usize = 16;
 /// The timeout for finding all paths. A directory may be out of reach.
 const PATHS_TIME_MAX: Duration = Duration::from_secs(3);
 
+/// A mere open takes the right to lock a directory, so that must not look like a program's lock.
+fn call_of(lock: &LockUse) -> &'static str {
+    match lock.target.space {
+        LockSpace::Flock if lock.range == LockRange::OF_DIRECTORY => "directory",
+        LockSpace::Flock => "flock",
+        LockSpace::Record => "fcntl",
+    }
+}
+
 impl Node {
     fn describe_lock(&self, config: &Config, lock: &LockUse) -> Option<Lock> {
         let ObjectId::Inode(inode) = lock.target.object else {
             return None;
         };
 
+        let is_flock = lock.target.space == LockSpace::Flock;
         Some(Lock {
             fs: self.fs_name_of(Ino(inode))?,
             inode: config.inode_number(inode),
@@ -37,15 +47,10 @@ impl Node {
                 .map(|name| show_name(&name)),
             waits: lock.waits,
             age_ms: u64::try_from(lock.age.as_millis()).unwrap_or(u64::MAX),
-            call: if lock.target.space == LockSpace::Flock {
-                "flock"
-            } else {
-                "fcntl"
-            }
-            .into(),
+            call: call_of(lock).into(),
             exclusive: lock.kind == LockKind::Write,
             start: lock.range.start,
-            end: (lock.range.end != u64::MAX).then_some(lock.range.end),
+            end: (!is_flock && lock.range.end != u64::MAX).then_some(lock.range.end),
         })
     }
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Tries `flock` on directories from several nodes: `directory_locks.py PULSAR [CHECK]…`, as root in an empty directory."""
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -41,6 +42,13 @@ def grants(node, name):
         with opened(node, name) as descriptor:
             found.append(takes(descriptor, how))
     return found
+
+
+def lock_lines(descriptor):
+    """The words of the lines that the kernel's own table has for a directory."""
+    found = os.fstat(descriptor)
+    inode = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino}"
+    return [words for words in map(str.split, open("/proc/locks")) if inode in words]
 
 
 @contextmanager
@@ -126,7 +134,7 @@ def listings(name):
         assert subprocess.check_output(["tar", "-C", mount(2), "-cf", "-", name], timeout=60)
         with opened(3, name) as descriptor:
             os.fsync(descriptor)
-    soon(lambda: "flock" not in on(1, "locks"))
+    soon(lambda: "directory" not in on(1, "locks").replace(name, ""))
 
 
 def outlive(name, interrupt):
@@ -162,6 +170,17 @@ def crashes(name):
     outlive(name, crash)
 
 
+def idle_opener(name):
+    """A node that merely has the directory open takes no lock from a crashed one."""
+    with opened(2, name), opened(1, name, LOCK_EX):
+        time.sleep(2)
+        dev("crash", 1)
+        time.sleep(3)
+        dev("start", 1)
+        assert grants(3, name) == [False, False]
+        assert on(1, "losses").strip() == "no losses"
+
+
 def overtaken(name):
     """Another node locks two directories while n1 is frozen. Only the program with a lock is blocked."""
     for directory in "locked", "open":
@@ -188,5 +207,32 @@ def stops(name):
         soon(lambda: grants(node, name) == [True, True])
 
 
+def stopped_waiter(name):
+    """The kernel would give a waiter the lock as soon as the proxy ends."""
+    with opened(2, name, LOCK_EX) as first, opened(1, name) as second:
+        waiter = threads.submit(flock, second, LOCK_EX)
+        soon(lambda: any("->" in line for line in lock_lines(second)))
+        dev("stop", 1)
+        time.sleep(2)
+        was_done = waiter.done()
+        dev("start", 1)
+        assert not was_done and not waiter.done()
+        flock(first, LOCK_UN)
+        waiter.result(60)
+
+
+def shortage(name):
+    """The process with the proxies runs out of descriptors for a while."""
+    os.mkdir(f"{mount(1)}/{name}/second")
+    with opened(2, name, LOCK_EX), opened(2, f"{name}/second", LOCK_EX), opened(1, name) as first:
+        helper = int(lock_lines(first)[0][4])
+        limits = resource.prlimit(helper, resource.RLIMIT_NOFILE)
+        resource.prlimit(helper, resource.RLIMIT_NOFILE, (0, limits[1]))
+        answer = threads.submit(grants, 1, f"{name}/second")
+        time.sleep(1)
+        resource.prlimit(helper, resource.RLIMIT_NOFILE, limits)
+        assert answer.result(30) == [False, False]
+
+
 # Open files survive a crash only from Linux 6.9 on.
-main([modes, counter, waiters, listings, restarts, *([crashes] if KERNEL >= (6, 9) else []), stops, overtaken])
+main([modes, counter, waiters, listings, restarts, *([crashes, idle_opener] if KERNEL >= (6, 9) else []), stops, stopped_waiter, shortage, overtaken])

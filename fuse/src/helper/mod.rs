@@ -60,7 +60,7 @@ struct Process {
     key: u64,
     address: SocketAddr,
     /// A connection without orders. An order that is cancelled closes its own.
-    _tether: UnixStream,
+    tether: UnixStream,
     idle: Vec<UnixStream>,
 }
 
@@ -110,7 +110,7 @@ impl Process {
         let address = address_of(key)?;
         Ok(Process {
             key,
-            _tether: connect(&address)?,
+            tether: connect(&address)?,
             address,
             idle: Vec::new(),
         })
@@ -149,6 +149,14 @@ impl Helper {
             free_space: Semaphore::new(ORDERS_MAX),
             expected: Mutex::default(),
         }
+    }
+
+    /// Identifies the process. `None` if it has ended, and its proxies with it.
+    pub(crate) async fn process_key(&self) -> Option<u64> {
+        let process = self.process.lock().await;
+        let process = process.as_ref()?;
+        let has_ended = matches!(process.tether.try_read(&mut [0]), Ok(0));
+        (!has_ended).then_some(process.key)
     }
 
     /// Whether an order is under way. The process then needs the attributes of node 1.

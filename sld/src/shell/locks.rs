@@ -71,6 +71,14 @@ pub struct Claim {
     pub pid: u32,
 }
 
+impl Claim {
+    /// Whether a mere open of a directory has taken it.
+    #[must_use]
+    pub fn is_right_to_directory(&self) -> bool {
+        self.target.space == LockSpace::Flock && self.range == LockRange::OF_DIRECTORY
+    }
+}
+
 /// A lock that a process of this node holds or waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockUse {

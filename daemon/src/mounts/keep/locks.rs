@@ -38,7 +38,8 @@ impl<'a> Reclaimed<'a> {
     }
 
     /// Leaves the locks that programs still hold to the mount, and releases those of the programs
-    /// that have ended meanwhile. Returns the objects on which programs have lost locks.
+    /// that have ended meanwhile. Returns the objects on which programs have lost locks. Only
+    /// the mount knows whether the right to a directory had one.
     pub(super) async fn keep_only(mut self, held: &[Claim]) -> BTreeSet<ObjectId> {
         let (locks, _) = self.node.locks();
         let held: HashSet<Claim> = held.iter().copied().collect();
@@ -46,7 +47,7 @@ impl<'a> Reclaimed<'a> {
         for claim in &self.claims {
             if !held.contains(claim) {
                 let _ = locks.unlock(claim.target, claim.owner, claim.range).await;
-            } else if self.lost.contains(&claim.target.object) {
+            } else if self.lost.contains(&claim.target.object) && !claim.is_right_to_directory() {
                 lost.insert(claim.target.object);
             }
         }

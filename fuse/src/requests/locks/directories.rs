@@ -13,7 +13,8 @@
 //!
 //! A mount that wants more asks the holder to yield. That one tries to take the proxy, whose
 //! success proves that no program has a lock. Neither a wait nor an unlock sends a request. So a
-//! mount keeps asking while it has the directory open without the whole right.
+//! mount keeps asking while it has the directory open without the whole right: often while a
+//! program waits or has just opened it, and otherwise rarely.
 //!
 //! Invariants:
 //! - A proxy grows before its right shrinks, and shrinks after the mount state has the new right.
@@ -52,6 +53,8 @@ const QUESTIONS_MAX: usize = 8;
 const POLL: Duration = Duration::from_millis(1);
 /// A mount that has a shared right leaves the others this time to get theirs.
 const SHARING_TIME: Duration = Duration::from_millis(250);
+/// After each new epoch, a holder that may have gone gets this time to return.
+const RETURN_TIME: Duration = Duration::from_secs(60);
 /// An open that can get neither the right nor a proxy fails after this time.
 const RIGHT_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -231,7 +234,7 @@ impl Right {
         let asking = self.locks.lock(
             self.target(),
             self.owner(),
-            LockRange::ALL,
+            LockRange::OF_DIRECTORY,
             kind,
             self.directory.last_opener(),
             wait,
@@ -440,28 +443,81 @@ impl Right {
             if right.held().is_some() {
                 let _ = timeout(SHARING_TIME, right.directory.until_closed()).await;
             }
-            while right.contend().await == Ok(true) {}
+            if right.contend().await.is_err() {
+                // The daemon stops, so no next contest may begin.
+                right.directory.until_closed().await;
+            }
             right.directory.end_contest();
             right.review().await;
         });
         self.cx.runtime.spawn(contest);
     }
 
-    /// Waits a while for the right, and then asks for it. Returns whether the mount still lacks it.
-    async fn contend(&self) -> Result<bool, FsError> {
-        let asking = async {
-            sleep(self.directory.pause()).await;
-            self.ask_holders().await;
-        };
-        let waited = self.queue(asking).await;
-        if waited.is_err() || self.cx.refusal().is_some() {
-            // No next contest may begin, and the mount is about to end.
-            self.directory.until_closed().await;
-            return Ok(false);
-        }
+    /// Returns when the mount has the whole right, or has closed the directory.
+    async fn contend(&self) -> Result<(), FsError> {
+        let directory = &self.directory;
+        let mut asked_at = Instant::now();
+        let mut epoch = self.cx.fs.disk().newest_epoch();
+        let mut rests_until = asked_at;
+        let mut process = self.cx.helper.process_key().await;
+        while self.held() != Some(LockKind::Write) && !directory.is_closed() {
+            if self.cx.refusal().is_some() {
+                // No next contest may begin, and the mount is about to end.
+                directory.until_closed().await;
+                break;
+            }
 
-        self.take_free_right(None, true).await?;
-        Ok(self.held() != Some(LockKind::Write) && !self.directory.is_closed())
+            if directory.is_young() || self.has_waiter().await {
+                let asking = async {
+                    sleep(directory.pause()).await;
+                    self.ask_holders().await;
+                };
+                self.queue(asking).await?;
+                self.take_free_right(None, true).await?;
+                continue;
+            }
+
+            let _ = timeout(directory.pause(), directory.until_closed()).await;
+            let current = self.cx.helper.process_key().await;
+            if current.is_none() || std::mem::replace(&mut process, current) != current {
+                self.review().await;
+            }
+
+            // An absent holder would lose its lock and its unwritten changes, for nobody's sake.
+            let newest = self.cx.fs.disk().newest_epoch();
+            if std::mem::replace(&mut epoch, newest) != newest {
+                rests_until = Instant::now() + RETURN_TIME;
+            }
+            if Instant::now() < rests_until {
+                continue;
+            }
+            // Nothing shows the attempts of `LOCK_NB`, so the right must come by now and then.
+            let is_due = asked_at.elapsed() >= directory.idle_turn();
+            if is_due {
+                self.queue(self.ask_holders()).await?;
+                asked_at = Instant::now();
+            }
+            self.take_free_right(None, is_due).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the kernel shows a program that waits for the directory's lock.
+    async fn has_waiter(&self) -> bool {
+        let Some(device) = self.cx.invalidator.device_number() else {
+            return false;
+        };
+        let mut awaited = self.cx.directories.awaited.lock().await;
+        if awaited.is_outdated() {
+            let read = self.cx.runtime.spawn_blocking(Flocks::read_visible).await;
+            let flocks = read.ok().and_then(Result::ok);
+            awaited.renew(
+                flocks
+                    .map(|flocks| flocks.awaited(device))
+                    .unwrap_or_default(),
+            );
+        }
+        awaited.has(self.cx.identity.shown(self.directory.ino).0)
     }
 
     /// Gives up as much as the programs' locks allow. Returns whether the mount keeps a right.

@@ -4,7 +4,7 @@ use foldhash::HashMap;
 use fs::Ino;
 use fuser::FileHandle;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{MutexGuard, Notify};
@@ -16,12 +16,41 @@ const FIRST_LOCK: Duration = Duration::from_millis(50);
 /// The bounds of the pause between two questions of a mount that lacks the right.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// For this time, an opener counts as a program that waits for the lock.
+const YOUTH: Duration = Duration::from_secs(1);
+/// The longest time between two questions for a directory that is merely open.
+const IDLE_TURN_MAX: Duration = Duration::from_secs(10);
+/// How long all directories share one look at the kernel's table of locks.
+const LOOK_LASTS: Duration = Duration::from_millis(500);
+
+/// The numbers of the inodes for whose locks programs have waited at the last look.
+#[derive(Debug, Default)]
+pub(super) struct Awaited {
+    numbers: BTreeSet<u64>,
+    seen_at: Option<Instant>,
+}
+
+impl Awaited {
+    pub(super) fn is_outdated(&self) -> bool {
+        self.seen_at.is_none_or(|at| at.elapsed() >= LOOK_LASTS)
+    }
+
+    pub(super) fn renew(&mut self, numbers: BTreeSet<u64>) {
+        self.numbers = numbers;
+        self.seen_at = Some(Instant::now());
+    }
+
+    pub(super) fn has(&self, number: u64) -> bool {
+        self.numbers.contains(&number)
+    }
+}
 
 /// The table of one mount.
 #[derive(Debug)]
 pub(crate) struct Directories {
     /// The lock service knows the mount by this number, under all daemons.
     pub(super) owner: u64,
+    pub(super) awaited: tokio::sync::Mutex<Awaited>,
     all: Mutex<HashMap<Ino, Arc<Directory>>>,
 }
 
@@ -69,6 +98,7 @@ impl Directories {
     pub(crate) fn new(owner: u64) -> Directories {
         Directories {
             owner,
+            awaited: tokio::sync::Mutex::default(),
             all: Mutex::default(),
         }
     }
@@ -210,6 +240,15 @@ impl Directory {
     /// Most programs lock right after their open. So the questions become rarer with its age.
     pub(super) fn pause(&self) -> Duration {
         (self.opens.lock().last_opened.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)
+    }
+
+    pub(super) fn is_young(&self) -> bool {
+        self.opens.lock().last_opened.elapsed() < YOUTH
+    }
+
+    /// The time between two questions while no program waits.
+    pub(super) fn idle_turn(&self) -> Duration {
+        (self.opens.lock().last_opened.elapsed() / 2).min(IDLE_TURN_MAX)
     }
 
     /// The handles through which programs may have locked, unless an earlier call has returned
