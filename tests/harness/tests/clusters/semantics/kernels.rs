@@ -79,9 +79,9 @@ fn programs_work_on(series: &str) {
     emulate(series, 1, "tests/kernel/programs.sh", &programs);
 }
 
-/// Runs a script under Linux 6.1, with the programs of the kernel's NFS server and client.
-fn emulate_with_nfs(processors: usize, script: &str) {
-    let mut files = vec![source("tests/kernel/changes.py")];
+/// Runs a script under Linux 6.1, with a program and those of the kernel's NFS server and client.
+fn emulate_with_nfs(processors: usize, script: &str, program: PathBuf) {
+    let mut files = vec![program];
     match fs::read_dir(source("target/tools/nfs")) {
         Ok(packages) => files.extend(packages.map(|entry| entry.expect("a package").path())),
         Err(error) if std::env::var_os("PULSAR_TEST_ALL").is_some() => panic!("no NFS: {error}"),
@@ -161,7 +161,13 @@ fn syncs(checks: &[&str]) {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn syncfs_waits_without_its_request() {
-    syncs(&["changes", "stores", "frozen_daemon", "crowd"]);
+    syncs(&[
+        "changes",
+        "stores",
+        "cached_pages",
+        "frozen_daemon",
+        "crowd",
+    ]);
 }
 
 #[test]
@@ -191,7 +197,13 @@ fn directory_locks_exclude_other_nodes() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn directory_locks_outlive_their_daemon() {
-    directory_locks(&["restarts", "crashes", "stops", "overtaken"]);
+    directory_locks(&["restarts", "crashes", "idle_opener", "stops", "overtaken"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn proxies_outlast_stops_and_shortages() {
+    directory_locks(&["stopped_waiter", "shortage"]);
 }
 
 fn syncs_and_locks_work_on(series: &str) {
@@ -233,11 +245,21 @@ fn programs_work_on_linux_6_12() {
 #[test]
 #[ignore = "long: needs QEMU and an old kernel"]
 fn nfs_replies_only_after_the_flush() {
-    emulate_with_nfs(1, "tests/kernel/nfs_crash.sh");
+    let program = source("tests/kernel/changes.py");
+    emulate_with_nfs(1, "tests/kernel/nfs_crash.sh", program);
+}
+
+#[test]
+#[ignore = "long: needs QEMU, an old kernel and the history"]
+fn nfs_clients_notice_no_upgrade() {
+    if let Some(previous) = crate::releases::upgrades::release("last") {
+        emulate_with_nfs(1, "tests/kernel/nfs_upgrade.sh", previous.into());
+    }
 }
 
 #[test]
 #[ignore = "long: needs QEMU and an old kernel; alone, because it emulates three machines"]
 fn nfs_clients_continue_after_a_failover() {
-    emulate_with_nfs(2, "tests/kernel/nfs.sh");
+    let program = source("tests/kernel/changes.py");
+    emulate_with_nfs(2, "tests/kernel/nfs.sh", program);
 }
