@@ -108,9 +108,15 @@ impl View {
     /// directory than its target may still have its name.
     pub(super) async fn stays_held(&self, entry: &Entry) -> bool {
         let parent = entry.directory.number;
-        self.0.await_moves(NO_THREAD, INodeNo(parent)).await;
-        let holder = self.0.cache.names().tree.holder((parent, &entry.name));
-        holder.is_some_and(|holder| Some(holder.node) != entry.target.map(|node| node.number))
+        let is_held = || {
+            let holder = self.0.cache.names().tree.holder((parent, &entry.name));
+            holder.is_some_and(|holder| Some(holder.node) != entry.target.map(|node| node.number))
+        };
+        // For a free name, the moves would only take a rename away from its own echo.
+        if is_held() {
+            self.0.await_moves(NO_THREAD, INodeNo(parent)).await;
+        }
+        is_held()
     }
 
     /// Tells `status` that a watcher has got only hints in place of an event.
