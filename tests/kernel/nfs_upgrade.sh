@@ -22,7 +22,7 @@ rpc.nfsd --no-nfs-version 3 --grace-time 10 --lease-time 10 2
 mount -t nfs -o vers=4.2,actimeo=0 127.0.0.1:/ client
 
 exec 7>>client/dir/log 8<client/dir/log
-numbers() { stat -c %i client/dir client/dir/log /proc/self/fd/8 "$dir"/n[12]/share/dir/log; }
+numbers() { stat -L -c %i client/dir client/dir/log /proc/self/fd/8 "$dir"/n[12]/share/dir/log; }
 before=$(numbers)
 goes_on() {
     echo "$1" >&7
