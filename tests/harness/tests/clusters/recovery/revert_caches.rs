@@ -183,7 +183,10 @@ fn a_revert_ends_streams() {
 
     keep_later(&cluster, "dev");
     until_repaired(&cluster);
-    input.write_all(end).unwrap();
+    // A receiver that was still at work has met the revert, and has closed its input.
+    if let Err(error) = input.write_all(end) {
+        assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
+    }
     drop(input);
     for child in [sender, receiver] {
         let ended = child.wait_with_output().unwrap();
