@@ -28,7 +28,7 @@ const SUSPECTS_MANY: usize = 64;
 /// The parents and the names of one directory.
 pub(crate) type Places = SmallVec<(u64, Name), 1>;
 
-/// What the daemon knows about a suspect.
+/// The daemon keeps this knowledge about each suspect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Suspicion {
     /// It may be right.

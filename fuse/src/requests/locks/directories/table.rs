@@ -54,7 +54,7 @@ pub(crate) struct Directories {
     all: Mutex<HashMap<Ino, Arc<Directory>>>,
 }
 
-/// What the mount knows of a directory's proxy.
+/// The mount keeps this knowledge about a directory's proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Proxy {
     None,
