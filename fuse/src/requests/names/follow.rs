@@ -62,6 +62,7 @@ impl Context {
         survivors: Vec<Target>,
     ) {
         let _alone = self.displaced.mover.lock().await;
+        let mut may_lose_holder = !survivors.contains(&holder);
         for directory in survivors {
             let Err(error) = self.follow(directory).await else {
                 continue;
@@ -78,18 +79,17 @@ impl Context {
                     name = %String::from_utf8_lossy(place.1),
                     "the kernel cannot follow a moved directory, so the mounts in it may vanish"
                 );
+                may_lose_holder = true;
             }
         }
 
-        // The directory may have come back.
-        let dir = self.identity.ino(INodeNo(place.0));
-        let found = self.fs.leads_to(dir, place.1).await.ok().flatten();
-        let is_back = found.is_some_and(|(ino, _)| self.identity.node(ino) == holder.node);
+        // A survivor that still has this name had come back to it. If it has left once more since
+        // then, that move has shut the barrier again.
         let tree = &mut self.cache.names().tree;
-        if is_back || is_parked(place.1) {
-            tree.judge(place, false);
-        } else {
+        if may_lose_holder && !is_parked(place.1) {
             tree.release(place, holder);
+        } else {
+            tree.judge(place, false);
         }
     }
 
@@ -211,11 +211,14 @@ impl Context {
             let tree = &self.cache.names().tree;
             tree.suspicion(place).and(tree.passed(place.0))
         };
-        let Some(passed) = passed.filter(|_| !is_parked(place.1)) else {
+        let Some(passed) = passed else {
             return;
         };
 
-        sleep_until(passed + LATE).await;
+        // Nobody asks about a parked name, but a late reply could still put its directory elsewhere.
+        if !is_parked(place.1) {
+            sleep_until(passed + LATE).await;
+        }
         let is_wrong = || self.cache.names().tree.suspicion(place).is_some();
         while self.cache.is_looked_in(place.0) && is_wrong() {
             sleep(PAUSE).await;
