@@ -1,10 +1,12 @@
-//! What 1.x promises to scripts, to other nodes and to stored data, as lists that may only grow.
+//! What 1.x promises to scripts, to other nodes and to stored data, as lists of facts.
 //!
 //! A list has one fact on each line. The folder of a release holds the facts that this release has
-//! added, and `next` holds those that no release has yet.
+//! added, and `next` holds those that no release has yet. `ended` names the facts that only programs
+//! from before the last release needed.
 //!
 //! Invariant: nothing here removes a line, or writes into the folder of a release.
 
+mod ended;
 pub mod source;
 
 use std::collections::BTreeSet;
@@ -34,7 +36,8 @@ pub fn check(list: &str, facts: impl IntoIterator<Item = String>) {
     }
 }
 
-/// The facts that all releases and `next` have recorded in the list of this name.
+/// The facts that all releases and `next` have recorded in the list of this name, and that have not
+/// ended.
 pub fn recorded(list: &str) -> BTreeSet<String> {
     recorded_below(root(), list)
 }
@@ -43,6 +46,9 @@ fn recorded_below(root: &Path, list: &str) -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
     for folder in fs::read_dir(root).expect("the contract can be listed") {
         let folder = folder.expect("the contract can be listed");
+        if folder.file_name() == ended::FOLDER {
+            continue;
+        }
         let path = file_of(&folder.path(), list);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -50,6 +56,11 @@ fn recorded_below(root: &Path, list: &str) -> BTreeSet<String> {
             Err(error) => panic!("cannot read {}: {error}", path.display()),
         };
         facts.extend(text.lines().map(str::to_owned));
+    }
+
+    for fact in ended::facts(root, list) {
+        let was_recorded = facts.remove(&fact);
+        assert!(was_recorded, "{list} has no such line to end: {fact}");
     }
     facts
 }
@@ -70,8 +81,15 @@ fn compare(root: &Path, list: &str, facts: &BTreeSet<String>, may_add: bool) -> 
 
     if !gone.is_empty() {
         return Err(format!(
-            "This change breaks the promise of 1.x. Bring these lines of tests/contract/*/{list}.txt \
-             back:\n{gone}\nThese are new:\n{new}"
+            "This change breaks the promise of 1.x. tests/contract/README.md says which facts may \
+             end. Otherwise bring these lines of tests/contract/*/{list}.txt back:\n{gone}\nThese \
+             are new:\n{new}"
+        ));
+    }
+    let alive = as_lines(ended::facts(root, list).intersection(facts));
+    if !alive.is_empty() {
+        return Err(format!(
+            "tests/contract/ended names these lines of {list}, but they still hold:\n{alive}"
         ));
     }
     if new.is_empty() {
@@ -125,6 +143,30 @@ mod tests {
             assert!(problem.contains("back:\n--yes\n"), "{problem}");
         }
         assert!(!root.path().join(NEXT).exists());
+    }
+
+    fn ended_in(list: &str) -> tempfile::TempDir {
+        let root = tempfile::tempdir().unwrap();
+        append(&root.path().join("1.0.0"), list, "a\nb\n").unwrap();
+        let lines = format!("# Only 0.2.0 has sent this.\n[{list}]\nb\n");
+        append(&root.path().join(ended::FOLDER), "peers", &lines).unwrap();
+        root
+    }
+
+    #[test]
+    fn an_ended_fact_must_be_gone() {
+        let root = ended_in("postcard");
+        compare(root.path(), "postcard", &facts(&["a"]), false).unwrap();
+
+        let problem = compare(root.path(), "postcard", &facts(&["a", "b"]), true).unwrap_err();
+        assert!(problem.contains("still hold:\nb\n"), "{problem}");
+    }
+
+    #[test]
+    #[should_panic = "no fact of metrics may end"]
+    fn facts_for_scripts_never_end() {
+        let root = ended_in("metrics");
+        recorded_below(root.path(), "metrics");
     }
 
     #[test]
