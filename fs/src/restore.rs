@@ -26,12 +26,9 @@ use crate::store::inode::Ino;
 use cluster::config::LostRun;
 use std::collections::BTreeSet;
 
-/// The rights and the costs of a restore.
+/// What a restore must know besides its snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct Means {
-    /// Whether it may revive removed inodes, and point back at old blocks. All nodes must know
-    /// that.
-    pub points_back: bool,
     /// Whether the snapshot of the present stays.
     pub keeps_present: bool,
     /// The removed directories that must not return. See [`crate::ops::DeadDirectories`].

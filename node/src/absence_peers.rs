@@ -86,7 +86,7 @@ impl Node {
             }
             for (node, reply) in self.ask::<GrantsReply>(&up, epoch).await {
                 if !reply.is_starting {
-                    answers.insert(node, reply.into_grants());
+                    answers.insert(node, reply.ranges);
                 }
             }
         }
@@ -193,14 +193,6 @@ impl sld::AbsencePeers for AbsencePeers {
         Box::pin(async move {
             let node = self.0.upgrade()?;
             let epoch = question.epoch;
-            // An older daemon would leave the question unanswered, and the programs would wait for
-            // nothing.
-            let versions = node
-                .ask_peers::<GrantsReply>(epoch, Epoch(u64::MAX))
-                .await?;
-            if !versions.iter().all(|reply| reply.knows_uses) {
-                return None;
-            }
 
             node.ask_peers::<UsedReply>(epoch, question)
                 .await?

@@ -34,12 +34,8 @@ impl Node {
         }
 
         let up = Vec::from_iter(config.up());
-        for (node, facts) in self.ask::<NodeFacts>(&up, ()).await {
-            unchecked.retain(|one @ (fs, target)| match &facts.contacts {
-                Some(contacts) => !contacts.contains(one),
-                // An older daemon does not tell, so its last run counts.
-                None => config.snapshots_of(*fs).replicas[target].node != node,
-            });
+        for (_, facts) in self.ask::<NodeFacts>(&up, ()).await {
+            unchecked.retain(|one| !facts.contacts.contains(one));
         }
         unchecked
     }

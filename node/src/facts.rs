@@ -12,7 +12,7 @@ use crate::report::status::{
 };
 use crate::report::{resyncs, status};
 use cluster::NodeId;
-use cluster::config::{Config, Level};
+use cluster::config::Config;
 use sld::Disk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -138,19 +138,16 @@ impl Node {
             let found = status.disks.iter().filter(|disk| is_meant(disk));
             found.map(|disk| disk.disk.0).collect()
         };
-        let level = self.host.level();
         let inventory = self.inventory.lock().told_by(self.cluster.local(), &config);
         let unrecorded = self.mirror.lost_news().findings();
 
         NodeFacts {
-            level,
+            level: self.host.level(),
             build: Build {
                 version: Some(env!("CARGO_PKG_VERSION").into()),
                 commit: Some(self.host.commit().into()),
             },
-            knows_pool: level >= Level::POOL,
-            knows_shrinking: level >= Level::SHRINKING,
-            knows_safeguards: level >= Level::SAFEGUARDS,
+
             resync: copies
                 .filter_map(|(disk, copy)| {
                     Some(resyncs::progress_of(copy.mirror.0, disk.0, &copy.resync?))
@@ -178,8 +175,8 @@ impl Node {
             hardware: self.current_hardware(&config),
             inventory,
             downtimes: self.downtimes.lock().clone(),
-            loss_marks: Some(self.losses.marks()),
-            contacts: Some(self.contacts.lock().clone()),
+            loss_marks: self.losses.marks(),
+            contacts: self.contacts.lock().clone(),
             runs: self.own_runs(),
             mounts: self.own_mounts(),
             waits: self
@@ -188,9 +185,8 @@ impl Node {
                 .into_iter()
                 .map(|(waits, held, times)| (waits.0, held.0, times))
                 .collect(),
-            lost_block: unrecorded.runs().first().map(|run| run.span.first()),
             unrecorded_blocks: unrecorded.runs().to_vec(),
-            clock_s: Some(self.own_clock_s()),
+            clock_s: self.own_clock_s(),
             progress: self.progress(),
         }
     }
@@ -325,9 +321,7 @@ impl Node {
         let own = self.facts();
         facts.stalled_s = own.progress.stalled_s;
         for (node, known) in peers.into_iter().chain([(me, own)]) {
-            if let Some(marks) = &known.loss_marks {
-                self.hear_of_losses(marks);
-            }
+            self.hear_of_losses(&known.loss_marks);
             self.hear_of_devices(node, &known.inventory);
             add_node(&mut facts, &view.config, node, known);
         }
@@ -433,7 +427,7 @@ fn add_stalls(
 
 /// Adds the facts of one node to those of the cluster.
 fn add_node(facts: &mut Facts, config: &cluster::Config, node: NodeId, known: NodeFacts) {
-    facts.levels.insert(node, known.level());
+    facts.levels.insert(node, known.level);
     known.add_lost_blocks_to(&mut facts.unrecorded_blocks);
     facts.resync.extend(known.resync);
     add_stalls(facts, config, node, known.progress.stalls);

@@ -31,7 +31,7 @@ impl Node {
             let behind = config.nodes.iter().filter(|(id, _)| {
                 facts
                     .get(id)
-                    .is_none_or(|facts| facts.level() <= config.level)
+                    .is_none_or(|facts| facts.level <= config.level)
             });
             let behind: Vec<&str> = behind.map(|(_, node)| &*node.name).collect();
             let version = match level {

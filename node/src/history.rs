@@ -12,7 +12,6 @@ pub(crate) use log::{HistoryNews, HistoryOffer};
 
 use crate::node::Node;
 use crate::questions::HistoryReply;
-use cluster::config::Level;
 use parking_lot::MutexGuard;
 use std::time::Duration;
 
@@ -31,8 +30,7 @@ impl Node {
         let config = self.config();
         let me = self.cluster.local();
         let mut asked = Vec::from_iter(config.up());
-        // Version 1.0.0-rc.3 would log a warning for each of these questions.
-        asked.retain(|node| *node != me && config.level >= Level::SECTORS);
+        asked.retain(|node| *node != me);
 
         let offer = self.history().offer();
         let mut heard = vec![me];

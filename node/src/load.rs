@@ -2,7 +2,6 @@
 
 use crate::node::Node;
 use crate::questions::{LoadReply, NodeFacts};
-use cluster::config::Level;
 use cluster::shell::meter::Reading;
 use cluster::{NodeId, VecMap};
 use serde::{Deserialize, Serialize};
@@ -49,10 +48,10 @@ impl Node {
     }
 
     /// The counters of the nodes that answer. `None` if this node cannot know the load of the
-    /// cluster, because it is outside the majority, or some node may still run 1.0.0-rc.3.
+    /// cluster, because it is outside the majority.
     pub async fn load_of_all(&self) -> Option<VecMap<NodeId, LoadCounters>> {
         let config = self.config();
-        if !self.is_running_in_cluster() || config.level < Level::SECTORS {
+        if !self.is_running_in_cluster() {
             return None;
         }
 

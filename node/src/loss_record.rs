@@ -305,20 +305,15 @@ impl Node {
     pub async fn share_losses(&self) -> bool {
         let up: Vec<NodeId> = self.config().up().into_iter().collect();
         let answers = self.ask::<NodeFacts>(&up, ()).await;
-        // An older daemon has no marks, and would not understand the next question.
-        let heard = || {
-            answers
-                .iter()
-                .filter_map(|(node, facts)| Some((*node, facts.loss_marks.as_ref()?)))
-        };
-        for (_, theirs) in heard() {
-            self.hear_of_losses(theirs);
+        for facts in answers.values() {
+            self.hear_of_losses(&facts.loss_marks);
         }
 
         let marks = self.losses.marks();
-        let behind: Vec<NodeId> = heard()
-            .filter(|(_, theirs)| **theirs != marks)
-            .map(|(node, _)| node)
+        let behind: Vec<NodeId> = answers
+            .iter()
+            .filter(|(_, facts)| facts.loss_marks != marks)
+            .map(|(node, _)| *node)
             .collect();
         self.ask::<Heard>(&behind, marks).await.len() == behind.len() && answers.len() == up.len()
     }

@@ -1,8 +1,7 @@
 //! Enters this node's findings into the cluster's list of lost blocks, and acknowledges that list.
 //!
 //! Invariants:
-//! - A finding stays in memory, and `status` reports it from there, until the list has it. Below
-//!   [`Level::SECTORS`] that lasts until the upgrade ends.
+//! - A finding stays in memory, and `status` reports it from there, until the list has it.
 //! - Only a block that is new to the list raises an event.
 //!
 //! Excludes: how blocks leave the list (`rechecks`), and the names of their files (`names`).
@@ -14,9 +13,7 @@ use crate::failure::Outcome;
 use crate::node::Node;
 use crate::questions::NodeFacts;
 use crate::report::events::Kind;
-use cluster::config::{
-    BlockSpan, Command, Level, LostBlockChange, LostBlocks, LostRun, PoolCommand,
-};
+use cluster::config::{Command, LostBlockChange, LostBlocks, PoolCommand};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -29,13 +26,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl NodeFacts {
-    /// Adds the lost blocks that only this node knows. An older daemon reports just one of them.
+    /// Adds the lost blocks that only this node knows.
     pub(crate) fn add_lost_blocks_to(&self, list: &mut LostBlocks) {
         for run in &self.unrecorded_blocks {
             list.add(*run);
-        }
-        if let Some(block) = self.lost_block {
-            list.add(LostRun::new(BlockSpan::new(block, 1), None));
         }
     }
 }
@@ -74,9 +68,6 @@ impl Node {
 
     /// Returns whether the cluster's list has the changes. If not, the caller must try again.
     async fn change_lost_blocks(&self, changes: Vec<LostBlockChange>) -> bool {
-        if self.config().level < Level::SECTORS {
-            return false;
-        }
         if changes.is_empty() {
             return true;
         }
@@ -122,11 +113,6 @@ impl Node {
         }
         if changes.is_empty() {
             return Ok(None);
-        }
-        if config.level < Level::SECTORS {
-            return Ok(Some(
-                "the lost blocks stay reported: upgrade all nodes, and then acknowledge them",
-            ));
         }
         if !self.is_in_majority() {
             return Ok(Some(

@@ -1,7 +1,7 @@
 //! Notices that concern a whole node. They travel as notices about tasks that no file system has.
 
 use crate::node::Node;
-use cluster::config::{EventPeriod, Level};
+use cluster::config::EventPeriod;
 use cluster::{FsId, NodeId};
 use fs::quota::Who;
 use sld::ObjectId;
@@ -10,7 +10,6 @@ const FLUSH: ObjectId = ObjectId::Task(u32::MAX, 1);
 const RESTARTING: u32 = u32::MAX - 1;
 /// The services have the number between this one and `RESTARTING`.
 const RECALL: u32 = u32::MAX - 3;
-/// An older node acknowledges this notice, and does nothing.
 const FREE: u32 = u32::MAX - 4;
 /// The recalls of single accounts have these three numbers in their top byte, and the file system
 /// below it.
@@ -28,7 +27,7 @@ pub enum Notice {
     Restarting(NodeId),
     /// Return your shares of the quotas of this file system.
     Recall(FsId),
-    /// Return your share of one account. An older node would acknowledge this, and keep its share.
+    /// Return your share of one account.
     RecallOne(FsId, Who),
     /// Free the removed files of this file system. The sender is about to refuse a call for lack of
     /// space or quota.
@@ -77,9 +76,9 @@ impl Notice {
         }
     }
 
-    /// The narrowest recall that all nodes of a level understand.
-    fn recall(level: Level, fs: FsId, only: Option<Who>) -> Notice {
-        only.filter(|_| level >= Level::HOLDS && fs.0 < 1 << FS_BITS)
+    /// The narrowest recall that a notice can carry.
+    fn recall(fs: FsId, only: Option<Who>) -> Notice {
+        only.filter(|_| fs.0 < 1 << FS_BITS)
             .map_or(Notice::Recall(fs), |who| Notice::RecallOne(fs, who))
     }
 }
@@ -111,10 +110,9 @@ impl Node {
     /// A function with which a file system recalls the shares of its quotas.
     pub(crate) fn recaller(&self, fs: FsId) -> fs::quota::Recall {
         let notices = self.notices();
-        let view = self.cluster.view();
         Box::new(move |only| {
             let notices = notices.clone();
-            let notice = Notice::recall(view.borrow().config.level, fs, only);
+            let notice = Notice::recall(fs, only);
             Box::pin(async move { notices.tell(notice.object()).await })
         })
     }
@@ -145,19 +143,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_new_nodes_get_narrow_recalls() {
-        let heard = |level, fs, who| Notice::of(Notice::recall(level, fs, Some(who)).object());
+    fn recalls_are_as_narrow_as_possible() {
+        let heard = |fs, who| Notice::of(Notice::recall(fs, Some(who)).object());
         for who in [Who::Project(0), Who::User(u32::MAX), Who::Group(7)] {
+            assert_eq!(heard(FsId(3), who), Some(Notice::RecallOne(FsId(3), who)));
+
             assert_eq!(
-                heard(Level::HOLDS, FsId(3), who),
-                Some(Notice::RecallOne(FsId(3), who))
-            );
-            assert_eq!(
-                heard(Level::SNAPSHOTS, FsId(3), who),
-                Some(Notice::Recall(FsId(3)))
-            );
-            assert_eq!(
-                heard(Level::HOLDS, FsId(1 << FS_BITS), who),
+                heard(FsId(1 << FS_BITS), who),
                 Some(Notice::Recall(FsId(1 << FS_BITS)))
             );
         }

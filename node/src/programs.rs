@@ -1,22 +1,16 @@
 //! Collects the busiest programs of the other nodes for `pulsar top --all`, and names busy files.
 //!
-//! Invariant: a node of an older version never gets a question that it cannot decode.
-//!
 //! Excludes: the counting, which the daemon does.
 
 use crate::node::Node;
 use crate::peers::ProgramsAnswerer;
-use crate::questions::{NodeFacts, ProgramsReply};
+use crate::questions::ProgramsReply;
 use crate::report::names::show_path;
 use crate::report::programs::{NodePrograms, ProgramOrder};
 use crate::report::status::node_name;
-use cluster::NodeId;
-use cluster::config::Level;
 use fs::Ino;
 use std::time::Duration;
 
-/// How long a node may take to say which version it has.
-const LEVEL_TIME_MAX: Duration = Duration::from_millis(600);
 /// How long a node may take for its report.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -32,28 +26,17 @@ impl Node {
     pub async fn programs_of_others(&self, order: ProgramOrder) -> Vec<NodePrograms> {
         let config = self.config();
         let me = self.cluster.local();
-        let mut asked = Vec::from_iter(config.up().into_iter().filter(|node| *node != me));
-        let mut older: Vec<NodeId> = Vec::new();
-        if config.level < Level::SECTORS {
-            let facts = self
-                .ask_within::<NodeFacts>(&asked, (), LEVEL_TIME_MAX)
-                .await;
-            (asked, older) = facts
-                .keys()
-                .partition(|node| facts[node].level() >= Level::SECTORS);
-        }
+        let asked = Vec::from_iter(config.up().into_iter().filter(|node| *node != me));
 
         let mut replies = self
             .ask_within::<ProgramsReply>(&asked, order, REPORT_TIME_MAX)
             .await;
         let mut all = Vec::new();
         for (id, info) in config.nodes.iter().filter(|(id, _)| **id != me) {
-            let obstacle = if !info.up {
-                "it is down"
-            } else if older.contains(id) {
-                "its version is too old to count them"
-            } else {
+            let obstacle = if info.up {
                 "it has not answered"
+            } else {
+                "it is down"
             };
             let report = replies.remove(id).and_then(|reply| reply.programs);
             all.push(

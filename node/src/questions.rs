@@ -20,7 +20,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sld::absence::{Grant, Used, UsedAfter};
-use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use std::collections::BTreeSet;
 
 /// A reply on its way: the fields of its type.
@@ -34,16 +33,11 @@ pub(crate) trait Reply: Serialize + DeserializeOwned {
     fn question(about: Self::About) -> Question;
 
     fn seal(&self) -> Envelope {
-        // Version 0.2.0 refuses every reply without these keys.
-        let required = json!({ "resync": [], "disk_errors": [], "scrub": ScrubFacts::default() });
-        let objects = [required, json!(self)].map(|value| {
-            if let Value::Object(fields) = value {
-                fields
-            } else {
-                Map::new()
-            }
-        });
-        objects.into_iter().flatten().collect()
+        if let Value::Object(fields) = json!(self) {
+            fields
+        } else {
+            Map::new()
+        }
     }
 }
 
@@ -92,11 +86,11 @@ pub(crate) enum Question {
     Facts,
     /// Scrub this node's disks.
     Scrub(TaskAction),
-    /// Pause their scrubs, or resume them. It needs [`Level::MACHINES`].
+    /// Pause their scrubs, or resume them.
     PauseScrub(bool),
     /// Stop this node's collector, or report its progress.
     Gc(TaskAction),
-    /// Count the calls of this node's programs, or report them. It needs [`Level::SECTORS`].
+    /// Count the calls of this node's programs, or report them.
     Programs(ProgramOrder),
     /// List the file locks of this node's processes.
     Locks,
@@ -104,10 +98,9 @@ pub(crate) enum Question {
     Losses,
     /// Add these marks to this node's record of losses.
     HearOfLosses(Marks),
-    /// Take these entries of the history, and return those that the asking node lacks. It needs
-    /// [`Level::SECTORS`].
+    /// Take these entries of the history, and return those that the asking node lacks.
     History(HistoryOffer),
-    /// Count the work of this node's programs. It needs [`Level::SECTORS`].
+    /// Count the work of this node's programs.
     Load,
     /// Give this promise, so that empty mirrors can go back to the pool.
     Promise(sld::Promise),
@@ -122,18 +115,16 @@ pub(crate) enum Question {
     /// Take this step for a snapshot, and reply after it.
     #[serde(rename = "cut")]
     SnapshotPoint(SnapshotStep),
-    /// Let the daemon try the target of a replication, and reply after that. It needs
-    /// [`Level::HOLDS`].
+    /// Let the daemon try the target of a replication, and reply after that.
     Target(Value),
-    /// Pass this to the daemon's alerts, and reply when they have answered. It needs
-    /// [`Level::SECTORS`].
+    /// Pass this to the daemon's alerts, and reply when they have answered.
     Alerts(Value),
     /// List the removed directories that this node's kernel still holds.
     DeadDirectories(FsId),
     /// Read these disks, and reply after that. Without disks, make a trial write in the state
-    /// directory. It needs [`Level::REVERTS`].
+    /// directory.
     Probe(Vec<DiskId>),
-    /// Read this node's timers. Only a node that tells [`NodeFacts::clock_s`] knows this question.
+    /// Read this node's timers.
     Timers,
     /// List this node's programs that lock, write or run some files. It needs [`Level::GUARDS`].
     Users(UsersQuestion),
@@ -204,22 +195,13 @@ pub(crate) struct TimersReply {
 /// Facts that only the node itself knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeFacts {
-    /// The feature level of its program. Versions before this field send the three flags instead,
-    /// and read only those.
+    /// The feature level of its program.
     #[serde(default)]
     pub level: Level,
     /// Its version and its commit.
     #[serde(default)]
     pub build: Build,
-    /// Whether its version knows the pool.
-    #[serde(default)]
-    pub knows_pool: bool,
-    /// Whether its version can release mirrors, drain, and balance the disks of a node.
-    #[serde(default)]
-    pub knows_shrinking: bool,
-    /// Whether its version can check the owners of blocks, and respects suspect mirrors.
-    #[serde(default)]
-    pub knows_safeguards: bool,
+
     /// Copies on its disks that are being brought up to date.
     pub resync: Vec<Resync>,
     /// Disks of its settings that cannot be used, with the reason.
@@ -249,9 +231,7 @@ pub(crate) struct NodeFacts {
     /// The lost blocks that it has found, and that the cluster's list still lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded_blocks: Vec<cluster::config::LostRun>,
-    /// The first of them. Older daemons know only this one.
-    #[serde(default)]
-    pub lost_block: Option<cluster::BlockNo>,
+
     /// The last error of each automatic repair that has failed repeatedly there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repair_errors: Vec<(FsId, String)>,
@@ -264,9 +244,9 @@ pub(crate) struct NodeFacts {
     /// Its counts of the absences, and its space for stand-ins.
     #[serde(default)]
     pub healing: crate::report::healing::HealingFacts,
-    /// Its marks of the losses of all nodes; `None` if its version keeps no record.
+    /// Its marks of the losses of all nodes.
     #[serde(default)]
-    pub loss_marks: Option<Marks>,
+    pub loss_marks: Marks,
     /// The programs that its mounts refuse after a loss.
     #[serde(default)]
     #[serde(rename = "barred")]
@@ -286,15 +266,15 @@ pub(crate) struct NodeFacts {
     /// Its records of the nodes that are down.
     #[serde(default)]
     pub downtimes: Vec<crate::report::downtimes::Downtime>,
-    /// The targets that have answered its daemon. `None` from an older version.
+    /// The targets that have answered its daemon.
     #[serde(default)]
-    pub contacts: Option<crate::contacts::Targets>,
+    pub contacts: crate::contacts::Targets,
     /// The runs of replications that its daemon carries out now.
     #[serde(default)]
     pub runs: Vec<crate::runs::RunFacts>,
-    /// Its own clock, in seconds since 1970. `None` from an older version.
+    /// Its own clock, in seconds since 1970.
     #[serde(default)]
-    pub clock_s: Option<u64>,
+    pub clock_s: u64,
     /// Its stalls, and its slow work.
     #[serde(default)]
     pub progress: Progress,
@@ -336,21 +316,6 @@ pub(crate) struct ScrubFacts {
     pub repaired: u64,
     /// Copies that could not be repaired.
     pub unrepaired: u64,
-}
-
-impl NodeFacts {
-    pub(crate) fn level(&self) -> Level {
-        let flags = [
-            (self.knows_pool, Level::POOL),
-            (self.knows_shrinking, Level::SHRINKING),
-            (self.knows_safeguards, Level::SAFEGUARDS),
-        ];
-        flags
-            .into_iter()
-            .filter(|(knows, _)| *knows)
-            .map(|(_, level)| level)
-            .fold(self.level, Level::max)
-    }
 }
 
 /// The progress of a node's scrub.
@@ -414,15 +379,12 @@ pub(crate) struct PromiseReply {
 /// The locks that a node has got or called free after an epoch.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GrantsReply {
-    /// The list without its ranges, which is all that 1.0.0-rc.1 sends and reads. `None` if the
-    /// node has forgotten some grants.
-    grants: Option<Vec<(LockTarget, LockKind)>>,
-    /// The same list with its ranges.
+    /// `None` if the node has forgotten some grants.
     #[serde(default)]
-    ranges: Option<Vec<Grant>>,
-    /// Whether its version answers [`Question::UsedAfter`].
+    pub ranges: Option<Vec<Grant>>,
+    // Window rc.4: without this flag, it does not ask `Question::UsedAfter`.
     #[serde(default)]
-    pub knows_uses: bool,
+    knows_uses: bool,
     /// Whether its daemon has yet to begin its first epoch. It may be able to tell after that.
     #[serde(default)]
     pub is_starting: bool,
@@ -430,35 +392,11 @@ pub(crate) struct GrantsReply {
 
 impl GrantsReply {
     pub(crate) fn new(ranges: Option<Vec<Grant>>) -> GrantsReply {
-        let grants = ranges.as_ref().map(|all| {
-            let kinds = BTreeSet::from_iter(all.iter().map(|grant| (grant.target, grant.kind)));
-            Vec::from_iter(kinds)
-        });
         GrantsReply {
-            grants,
             ranges,
             knows_uses: true,
             is_starting: false,
         }
-    }
-
-    /// All that the node may have granted. `None` if it cannot tell.
-    pub(crate) fn into_grants(self) -> Option<Vec<Grant>> {
-        if self.ranges.is_some() {
-            return self.ranges;
-        }
-
-        // An older version does not remember its answers to `F_GETLK`. But QEMU takes a shared
-        // record lock before it asks, so such a lock stands for any answer.
-        let assume_the_worst = |(target, kind): (LockTarget, LockKind)| Grant {
-            target,
-            kind: match target.space {
-                LockSpace::Record => LockKind::Write,
-                LockSpace::Flock => kind,
-            },
-            range: LockRange::ALL,
-        };
-        Some(self.grants?.into_iter().map(assume_the_worst).collect())
     }
 }
 
@@ -495,40 +433,6 @@ pub(crate) struct TargetReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn grant(space: LockSpace, kind: LockKind, range: LockRange) -> Grant {
-        let object = sld::ObjectId::Inode(7);
-        Grant {
-            target: LockTarget { object, space },
-            kind,
-            range,
-        }
-    }
-
-    #[test]
-    fn grants_pass_between_versions() {
-        let byte = |start| LockRange { start, end: start };
-        let grants = vec![
-            grant(LockSpace::Record, LockKind::Read, byte(100)),
-            grant(LockSpace::Record, LockKind::Read, byte(201)),
-            grant(LockSpace::Flock, LockKind::Read, LockRange::ALL),
-        ];
-        let read = |envelope: Envelope| {
-            let reply: GrantsReply = serde_json::from_value(envelope.into()).unwrap();
-            reply.into_grants()
-        };
-        let mut envelope = GrantsReply::new(Some(grants.clone())).seal();
-        assert_eq!(read(envelope.clone()), Some(grants));
-        assert_eq!(read(GrantsReply::new(None).seal()), None);
-
-        // This leaves what 1.0.0-rc.1 sends.
-        envelope.remove("ranges");
-        let assumed = vec![
-            grant(LockSpace::Record, LockKind::Write, LockRange::ALL),
-            grant(LockSpace::Flock, LockKind::Read, LockRange::ALL),
-        ];
-        assert_eq!(read(envelope), Some(assumed));
-    }
 
     #[test]
     fn promises_keep_their_released_form() {

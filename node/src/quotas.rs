@@ -21,7 +21,7 @@ use crate::report::status::{BLOCK, SCHEMA_VERSION};
 use crate::snapshots::Task;
 use crate::tenancies::CurrentTenants;
 use cluster::FsId;
-use cluster::config::{Level, Origin};
+use cluster::config::Origin;
 use fs::quota::{Account, Limit, Who};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError, Ino};
@@ -292,7 +292,7 @@ impl Node {
         order: QuotaOrder,
         progress: Progress<'_>,
     ) -> Outcome<()> {
-        self.require(Level::SNAPSHOTS).await?;
+        self.until_member().await?;
         if let QuotaOrder::Set {
             subject,
             bytes,
@@ -343,11 +343,9 @@ impl Node {
             return Ok(Some(who));
         }
 
-        // An older daemon would change projects under the token of the count. And after a repair,
-        // only a count tells which numbers of projects are in use.
+        // After a repair, only a count tells which numbers of projects are in use.
         if let Subject::Directory(dir) = subject
             && fs.has_quotas()
-            && self.config().level >= Level::TENANCIES
             && fs.has_no_names(fs.inode_with(dir)).await == Ok(true)
             && fs.lost_limits().await.is_ok_and(|lost| lost.is_empty())
         {

@@ -10,7 +10,7 @@ use crate::report::snapshots::NextRun;
 use crate::snapshots::schedule::{self, Periods};
 use cluster::FsId;
 use cluster::config::{
-    Command, Config, Level, Origin, PoolCommand, Role, Schedule, SiteCommand, Snapshot,
+    Command, Config, Origin, PoolCommand, Role, Schedule, SiteCommand, Snapshot,
 };
 
 /// The history of a replica whose administrator has chosen none.
@@ -112,24 +112,17 @@ impl Node {
     pub async fn promote(&self, fs: FsId) -> Outcome<bool> {
         let is_replica = self.config().snapshots_of(fs).sites.is_read_only();
         if is_replica {
-            let command = if self.config().level >= Level::MACHINES {
-                SiteCommand::PromoteAt(self.date_s())
-            } else {
-                SiteCommand::Promote
-            };
+            let command = SiteCommand::PromoteAt(self.date_s());
             self.change_sites(fs, command).await?;
         }
         Ok(is_replica)
     }
 
-    /// Gives a new replica the default schedule, unless it has a schedule or some node is too old.
+    /// Gives a new replica the default schedule, unless it has a schedule.
     ///
     /// # Errors
     /// If the cluster refuses that. Without a majority this waits.
     pub async fn set_default_schedule(&self, fs: FsId) -> Outcome<()> {
-        if self.config().level < Level::MACHINES {
-            return Ok(());
-        }
         self.change_sites(fs, SiteCommand::DefaultSchedule(DEFAULT_SCHEDULE))
             .await
     }

@@ -238,9 +238,6 @@ impl Node {
     /// A node that gives no answer may be stopping too, which says nothing about its system disk.
     async fn save_failure_on(self: Arc<Self>, node: NodeId) -> Option<(NodeId, String)> {
         let trial = async {
-            if self.is_too_old_for_probes(node).await {
-                return None;
-            }
             let mut replies = self
                 .ask_within::<ProbeReply>(&[node], Vec::new(), REPLY_TIME_MAX)
                 .await;

@@ -29,7 +29,7 @@ use crate::questions::{SnapshotReply, SnapshotStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{
-    Attempt, Command, Config, Expiry, Level, Life, MemberState, MirrorInfo, Origin, PoolCommand,
+    Attempt, Command, Config, Expiry, Life, MemberState, MirrorInfo, Origin, PoolCommand,
     RetentionCommand, Snapshot, SnapshotCommand, SnapshotPoint, SnapshotScope, Title,
 };
 use cluster::{BoxFuture, Epoch, FsId, Layer, VecSet, View};
@@ -232,11 +232,10 @@ impl Node {
         Expiry::At(self.date_s().saturating_add(expiry::LIFETIME_S))
     }
 
-    /// Makes a snapshot. It gets a new identity unless the caller gives one. Below
-    /// [`Level::HOLDS`], it never expires.
+    /// Makes a snapshot. It gets a new identity unless the caller gives one.
     ///
     /// # Errors
-    /// If the name is bad or taken, some node is too old, or the cluster cannot flush.
+    /// If the name is bad or taken, or the cluster cannot flush.
     pub async fn take_snapshot(
         self: &Arc<Self>,
         fs: &str,
@@ -253,11 +252,11 @@ impl Node {
             origin,
         };
 
-        // A typing error must not switch the feature on.
+        // A typing error must not stop the writers.
         self.config()
             .admit_snapshot(id, &title, expiry)
             .map_err(Failure::new)?;
-        self.require(Level::SNAPSHOTS).await?;
+        self.until_member().await?;
         self.make_snapshot(
             id,
             Wanted {
@@ -475,15 +474,6 @@ impl Node {
             };
             return self.change_retention(fs, take).await;
         }
-        if config.level < Level::HOLDS {
-            let take = SnapshotCommand::Take {
-                attempt,
-                counter,
-                title,
-                quota_file,
-            };
-            return self.change_snapshots(fs, take).await;
-        }
 
         let take = RetentionCommand::Take {
             attempt,
@@ -584,17 +574,11 @@ impl Node {
         self.record_holds(fs).await;
         let config = self.config();
         numbers.retain(|number| !config.retention_of(fs).holds(*number));
-        match config.level {
-            _ if numbers.is_empty() => Ok(()),
-            level if level < Level::HOLDS => {
-                self.change_snapshots(fs, SnapshotCommand::Delete(numbers))
-                    .await
-            }
-            _ => {
-                self.change_retention(fs, RetentionCommand::Thin(numbers))
-                    .await
-            }
+        if numbers.is_empty() {
+            return Ok(());
         }
+        self.change_retention(fs, RetentionCommand::Thin(numbers))
+            .await
     }
 
     /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep

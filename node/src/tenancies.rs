@@ -15,7 +15,7 @@ use crate::report::events::Kind;
 use crate::report::status::{SCHEMA_VERSION, node_name};
 use crate::report::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
 use cluster::config::{
-    Access, Command, Config, Level, PoolCommand, Tenancy, TenancyCommand, TenancyStanding, Term,
+    Access, Command, Config, PoolCommand, Tenancy, TenancyCommand, TenancyStanding, Term,
 };
 use cluster::{FsId, VecSet};
 use fs::{FsError, Ino};
@@ -42,12 +42,10 @@ impl fs::quota::Tenants for CurrentTenants<'_> {
     fn has_tenant(&self, project: u32) -> cluster::BoxFuture<'_, Option<bool>> {
         Box::pin(async move {
             let cluster = &self.node.cluster;
-            if self.node.config().level >= Level::TENANCIES {
-                // No user has this name, so the command changes nothing. This node applies it after
-                // all earlier ones, so its configuration is current afterwards.
-                let nothing = TenancyCommand::Release(cluster.local(), None, String::new());
-                cluster.propose(command(self.fs, nothing)).await.ok()?;
-            }
+            // No user has this name, so the command changes nothing. This node applies it after all
+            // earlier ones, so its configuration is current afterwards.
+            let nothing = TenancyCommand::Release(cluster.local(), None, String::new());
+            cluster.propose(command(self.fs, nothing)).await.ok()?;
 
             let config = self.node.config();
             let tenancies = &config.snapshots_of(self.fs).tenancies;
@@ -151,10 +149,6 @@ impl Node {
                 access,
                 pid,
             } => {
-                if self.config().level < Level::TENANCIES {
-                    self.require(Level::TENANCIES).await?;
-                }
-
                 let new = Tenancy {
                     node,
                     dir: numbering.key(dir),
@@ -172,12 +166,7 @@ impl Node {
                 self.follow_revision(id).await;
                 Some(dir)
             }
-            // No node can have a tenancy yet, and an older one would not know the command.
-            TenancyOrder::Release { .. } | TenancyOrder::Announce { .. }
-                if self.config().level < Level::TENANCIES =>
-            {
-                None
-            }
+
             TenancyOrder::Announce { user, pid } => {
                 let term = self.term_of(Some(pid)).await?;
                 let new = Tenancy {

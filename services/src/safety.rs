@@ -12,7 +12,6 @@ use crate::groups::catalog::{Catalog, Edition, Service};
 use crate::groups::world::World;
 use crate::store::{self, FS_NAME, JOURNALS_NAME, is_reserved};
 use crate::{Services, language};
-use cluster::config::Level;
 use cluster::{Config, Epoch, FsId};
 use node::admin::Space;
 use node::failure::{Failure, Outcome, bail};
@@ -199,47 +198,14 @@ impl Services {
             return Ok(());
         }
 
-        self.node.require(Level::CALLS).await?;
-        // Older nodes look for all journals beside the catalog.
-        let fs = match self.node.require(Level::HOLDS).await {
-            Ok(()) => Some(
-                Box::pin(self.create(
-                    JOURNALS_NAME,
-                    None,
-                    "stores, troupes and checkpoints",
-                    answers,
-                ))
-                .await?,
-            ),
-            Err(why) => {
-                note(
-                    answers,
-                    format!(
-                        "warning: the data stays in {FS_NAME} for good, so the catalog survives \
-                         fewer losses: {why}"
-                    ),
-                )
-                .await;
-                None
-            }
-        };
-
+        self.node.until_member().await?;
+        let purpose = "stores, troupes and checkpoints";
+        let fs = Box::pin(self.create(JOURNALS_NAME, None, purpose, answers)).await?;
         let config = self.node.config();
-        if let Some(fs) = fs {
-            store::require_copies(&config, fs)?;
-        } else if config
-            .fs_named(FS_NAME)
-            .is_some_and(|(fs, _)| config.limit_of(fs).is_some())
-        {
-            Box::pin(
-                self.node
-                    .fs_set(FS_NAME, FsSetting::Limit(None), false, &mpsc::channel(1).0),
-            )
-            .await?;
-        }
+        store::require_copies(&config, fs)?;
 
         for service in new {
-            service.journals = fs;
+            service.journals = Some(fs);
         }
         Ok(())
     }

@@ -168,11 +168,8 @@ impl Alerts {
         let mut views = self.node.cluster().view();
         loop {
             let epoch = views.borrow().config.epoch;
-            let level = views.borrow().config.level;
             self.fetch().await;
-            let changed = views.wait_for(|view| {
-                view.member && (view.config.epoch, view.config.level) != (epoch, level)
-            });
+            let changed = views.wait_for(|view| view.member && view.config.epoch != epoch);
             let _ = tokio::time::timeout(FETCH_EVERY, changed).await.is_ok();
             sleep(Duration::from_secs(1)).await;
         }

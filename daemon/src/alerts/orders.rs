@@ -5,7 +5,6 @@
 
 use super::Alerts;
 use cluster::DiskId;
-use cluster::config::Level;
 use node::failure::{Failure, Outcome, bail};
 use node::report::alerts::{
     ALL_CODES, AlertList, AlertOrder, Destination, DestinationKind, MutePattern, TestDelivery,
@@ -32,10 +31,6 @@ impl Alerts {
         order: AlertOrder,
         status: impl Future<Output = Status>,
     ) -> Outcome<Answer> {
-        // A known level needs no quorum.
-        if order != AlertOrder::List && self.node.config().level < Level::SECTORS {
-            self.node.require(Level::SECTORS).await?;
-        }
         self.fetch().await;
 
         let text = match order {

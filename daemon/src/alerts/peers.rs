@@ -6,7 +6,6 @@ use super::book::{AlertBook, problem_key};
 use super::due::Elsewhere;
 use super::{Alerts, delivery};
 use cluster::NodeId;
-use cluster::config::Level;
 use node::report::alerts::TestDelivery;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -100,8 +99,7 @@ impl Alerts {
         let config = self.node.config();
         let me = self.node.cluster().local();
         let mut others = Vec::from_iter(config.up());
-        // Version 1.0.0-rc.3 would log a warning for each of these questions.
-        others.retain(|node| *node != me && config.level >= Level::SECTORS);
+        others.retain(|node| *node != me);
         let asking = self.node.ask_about_alerts(&others, json!(question), limit);
         asking.await.into_iter().collect()
     }

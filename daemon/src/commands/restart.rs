@@ -76,15 +76,14 @@ async fn successor(level: Level) -> Outcome<(PathBuf, u8)> {
     let program = program().context(|| "cannot find this program".into())?;
     let what = || format!("cannot run {}", program.display());
 
-    // The programs that lack this flag know no later level either.
     let number = serde_json::json!(level);
-    let at_level = (level > Level::MACHINES).then(|| format!("--at-level={number}"));
+    let at_level = format!("--at-level={number}");
     for version in [VERSION, PREVIOUS] {
         let mut trial = tokio::process::Command::new(&program);
         let trial = trial
             .arg0("pulsard")
             .arg(format!("--can-inherit={version}"))
-            .args(&at_level)
+            .arg(&at_level)
             .output()
             .await
             .context(what)?;

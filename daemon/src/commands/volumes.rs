@@ -12,7 +12,6 @@ use crate::control::Request;
 use crate::settings::Settings;
 use crate::volumes::{Driver, SETTINGS_FILE};
 use cluster::NodeId;
-use cluster::config::Level;
 use node::failure::{Context, Outcome, bail};
 use node::report::answer::{Answer, FsSetting};
 use node::report::events::Kind;
@@ -216,11 +215,7 @@ impl Commands {
                     .map(Answer::done);
             }
             VolumeOrder::Set(key, Secret(value)) => {
-                self.node.require(Level::TENANCIES).await?;
-                // An older daemon would take an option for a part.
-                if key.starts_with(OPTION_KEY) {
-                    self.node.require(Level::MACHINES).await?;
-                }
+                self.node.until_member().await?;
                 let change = move |all: &mut Shared| {
                     if let Some(value) = value {
                         all.insert(key, value);
@@ -266,7 +261,7 @@ impl Commands {
     }
 
     async fn make_for_volumes(&self) -> Outcome<String> {
-        self.node.require(Level::TENANCIES).await?;
+        self.node.until_member().await?;
         let copies = Box::pin(self.services.create_as_safe(FS_NAME)).await?;
         Ok(match copies {
             None => String::new(),

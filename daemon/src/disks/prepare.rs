@@ -392,13 +392,6 @@ impl Candidate {
         self.format(self.device.clone(), cluster, uuid, tell).await
     }
 
-    /// Lets older programs use the disk that `label` has just formatted.
-    pub(crate) async fn remove_salt(&self, tell: &Tell) -> Outcome<()> {
-        let progress = |done, total| tell("clearing the disk for the older version", done, total);
-        let removed = mirror::format::remove_salt(&*self.device, &progress).await;
-        removed.context(|| format!("disk {}", self.path.display()))
-    }
-
     /// Like `label`, with a front on an SSD. Returns both halves as one device.
     pub(crate) async fn label_with_front(
         &self,

@@ -413,7 +413,7 @@ impl Commands {
         let config = self.node.config();
         let local = self.node.cluster().local();
         let others = Vec::from_iter(config.up().into_iter().filter(|node| *node != local));
-        if others.is_empty() || config.level < Level::HOLDS {
+        if others.is_empty() {
             return Vec::new();
         }
 
@@ -535,11 +535,7 @@ impl Commands {
         let name = &fs.name;
         let node = replica.node;
 
-        let is_plain = options == ReplicaOptions::default() && wish.start != Start::Reverse;
         let link = self.link(&route)?;
-        if !is_plain {
-            self.node.require(Level::HOLDS).await?;
-        }
 
         match Box::pin(Self::try_target(
             fs, &link, &options, wish, &mut notes, meter,
@@ -558,7 +554,7 @@ impl Commands {
             Err(why) => bail!("cannot copy {name} to {target}: {why}"),
         }
 
-        self.node.require(Level::SNAPSHOTS).await?;
+        self.node.until_member().await?;
         // The timetable must not begin the first run, if that is a special one.
         let task_lock = if wish.start == Start::Plain {
             None
@@ -607,20 +603,14 @@ impl Commands {
             return self.node.change_sites(fs.id, command).await;
         }
 
-        // For rc.4: its log cannot compare, so a change from the last moment can still get lost.
+        // Window rc.4: its log cannot compare, so a change from the last moment can still get lost.
         let admitted = config.admit_replica_edit(fs.id, target, &edit);
         admitted.map_err(Failure::new)?;
         let ReplicaEdit {
             replica, options, ..
         } = edit;
-        if config.level >= Level::HOLDS {
-            let command = SiteCommand::Replicate(target.to_owned(), Box::new((replica, options)));
-            self.node.change_sites(fs.id, command).await?;
-        } else {
-            let command = SnapshotCommand::Replicate(target.to_owned(), Some(replica));
-            fs.change(command).await?;
-        }
-        Ok(())
+        let command = SiteCommand::Replicate(target.to_owned(), Box::new((replica, options)));
+        self.node.change_sites(fs.id, command).await
     }
 
     pub(super) async fn remove_replica(&self, fs: &Opened, target: &str) -> Outcome<String> {

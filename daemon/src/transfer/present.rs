@@ -8,7 +8,7 @@
 //! Excludes: the scope itself, and the snapshot point (`node::snapshots`).
 
 use super::{Meter, Opened};
-use cluster::config::{Expiry, Level, Origin, Snapshot};
+use cluster::config::{Expiry, Origin, Snapshot};
 use fs::transfer::record::Path;
 use fs::{FileKind, FsError};
 use node::failure::{Context, Outcome};
@@ -90,9 +90,7 @@ impl Opened {
         let expiry = match lifetime {
             Lifetime::Passing => None,
             Lifetime::Usual => Some(self.node.usual_expiry()),
-            Lifetime::Forever => {
-                (self.node.config().level >= Level::MACHINES).then_some(Expiry::Never)
-            }
+            Lifetime::Forever => Some(Expiry::Never),
         };
         let (name, origin) = if lifetime == Lifetime::Passing {
             ("present".to_owned(), self.passing())

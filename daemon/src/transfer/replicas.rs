@@ -12,7 +12,7 @@ use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::FsId;
 use cluster::config::{
-    Config, Lacks, Level, Origin, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay,
+    Config, Lacks, Origin, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay,
 };
 use fs::transfer::Exclusions;
 use node::Node;
@@ -210,9 +210,6 @@ impl Opened {
     pub(super) async fn record_contact(&self, target: &str, report: &TargetReport) -> Outcome<()> {
         self.node.note_contact(self.id, target);
         let config = self.node.config();
-        if config.level < Level::REVERTS {
-            return Ok(());
-        }
 
         let all = config.snapshots_of(self.id);
         if let Some(place) = &report.place
@@ -252,7 +249,7 @@ impl Opened {
         };
         let known = self.snapshots().sites.lacks.remove(target);
 
-        if known.unwrap_or_default() != lacks && self.node.config().level >= Level::HOLDS {
+        if known.unwrap_or_default() != lacks {
             self.node
                 .change_sites(self.id, SiteCommand::Lacks(target.into(), lacks))
                 .await?;
@@ -549,8 +546,7 @@ impl Commands {
         let mut tasks = JoinSet::new();
         let mut busy = BTreeSet::<Job>::new();
         let mut checked = BTreeSet::new();
-        let mut level = self.node.config().level;
-        let mut since_s = now(&self.node);
+        let since_s = now(&self.node);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             while let Some(Ok((job, has_worked))) = tasks.try_join_next() {
@@ -563,12 +559,6 @@ impl Commands {
             let cluster = self.node.cluster();
             let now_s = self.node.checked_date_s().await;
             let config = self.node.config();
-            // The configuration could not keep the places of the targets before an upgrade.
-            if level != config.level {
-                level = config.level;
-                since_s = now_s;
-                checked.clear();
-            }
 
             let checked_before = std::mem::take(&mut checked);
             for (id, fs, target, replica, options) in all(&config) {

@@ -53,7 +53,7 @@ impl Opened {
     ) -> Outcome<String> {
         let mut work = Work::RestoreCommand;
         let mut warning = String::new();
-        // For rc.4: it would stop at that kind of work, and its restores heed no others.
+        // Window rc.4: it would stop at that kind of work, and its restores heed no others.
         if self.node.config().level < Level::GUARDS {
             work = Work::Send;
             warning = "until all nodes have this version, start no other restore of this file \
@@ -79,15 +79,9 @@ impl Opened {
         snapshots: (&Snapshot, &Snapshot),
         meter: &Meter,
     ) -> Outcome<Plan> {
-        let points_back = self.node.config().level >= Level::HOLDS;
-        let dead = if points_back {
-            self.node.dead_directories(self.id).await
-        } else {
-            Default::default()
-        };
+        let dead = self.node.dead_directories(self.id).await;
         let lost = self.node.all_lost_blocks().await;
         let means = Means {
-            points_back,
             keeps_present: order.saves,
             dead,
             lost: lost.runs_of(&self.node.config(), self.id),
@@ -127,16 +121,11 @@ impl Opened {
             } else {
                 "Restore"
             };
-            let upgrade = if points_back {
-                ""
-            } else {
-                ". It needs far less once all nodes have this version"
-            };
 
             bail!(
                 "the restore needs about {needed}, and {name} has {free} free; nothing was \
                  changed. {save} a smaller path, remove files, or delete snapshots other than \
-                 {}{upgrade}",
+                 {}",
                 order.snapshot
             );
         }

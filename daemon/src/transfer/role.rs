@@ -12,7 +12,7 @@
 use super::{Opened, socket};
 use crate::control::transfer::{Applicant, RoleOrder};
 use cluster::View;
-use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
+use cluster::config::{Role, RoleChanges, SiteCommand, Snapshots};
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
@@ -94,7 +94,7 @@ impl Opened {
                 self.name
             );
         }
-        self.node.require(Level::HOLDS).await?;
+        self.node.until_member().await?;
         self.node
             .change_sites(self.id, SiteCommand::Demote(seen))
             .await
@@ -103,7 +103,7 @@ impl Opened {
     async fn expect_streams(&self, every_s: Option<u64>) -> Outcome<()> {
         let all = self.snapshots();
         let is_news = all.sites.is_read_only() && all.as_replica.every_s != every_s;
-        if is_news && self.node.config().level >= Level::MACHINES {
+        if is_news {
             self.node
                 .change_sites(self.id, SiteCommand::Expect(every_s))
                 .await?;
@@ -158,9 +158,6 @@ impl Opened {
                 match judge(&all, applicant).map_err(Failure::new)? {
                     Terms::AsItIs if all.sites.role.is_none() => return Ok(Answer::done("")),
                     Terms::AsItIs => {}
-                    Terms::NewReplica if self.node.require(Level::HOLDS).await.is_err() => {
-                        return Ok(Answer::done(""));
-                    }
                     Terms::WayBack(base)
                         if !applicant.force
                             && self.differs(&(Some(base.clone()), None)).await? =>

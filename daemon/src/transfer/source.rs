@@ -2,7 +2,7 @@
 
 use super::outlet::Outlet;
 use super::{Meter, Opened};
-use cluster::config::{Level, Origin, Snapshot, Work, is_within};
+use cluster::config::{Origin, Snapshot, Work, is_within};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::step::Header;
 use fs::transfer::{Difference, Request, Scope};
@@ -78,14 +78,7 @@ fn line(difference: &Difference, scope: &Scope) -> DifferenceLine {
 impl Opened {
     /// Holds a snapshot until the client closes its end of the socket, or dies.
     pub(super) async fn hold_for_clone(&self, name: &str, mut socket: UnixStream) -> Outcome<()> {
-        // An older node would stop at a kind of work that it does not know.
-        let work = if self.node.config().level >= Level::REVERTS {
-            Work::Clone
-        } else {
-            Work::Send
-        };
-
-        let hold = self.hold(&self.named(name)?, work).await;
+        let hold = self.hold(&self.named(name)?, Work::Clone).await;
         self.node.spawn(async move {
             let _ = socket.read_u8().await;
             drop(hold);

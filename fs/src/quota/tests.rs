@@ -838,7 +838,6 @@ async fn a_crashed_restore_leaves_no_foreign_project() {
 
     let snapshots = fs.disk().snapshots();
     let means = Means {
-        points_back: true,
         keeps_present: true,
         ..Means::default()
     };

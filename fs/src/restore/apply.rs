@@ -217,9 +217,7 @@ impl Restorer<'_> {
             .again(async || {
                 let _tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
                 let now = load_even_removed(source, ino).await?;
-                let steps = old
-                    .steps_for(source, &now, self.plan.means.points_back)
-                    .await?;
+                let steps = old.steps_for(source, &now).await?;
                 let is_same = steps.is_empty()
                     && now.size == model.inode.size
                     && model.matches(source, &now).await?;
@@ -405,12 +403,7 @@ impl Restorer<'_> {
             fs.again(read).await?
         };
 
-        // An earlier item may have taken the inode's last name.
-        let is_usable = |now: &crate::Inode| {
-            self.plan.means.points_back || now.age.until.is_none() && !now.is_orphan()
-        };
-        let Some(now) = now.filter(|now| now.generation == item.old.generation && is_usable(now))
-        else {
+        let Some(now) = now.filter(|now| now.generation == item.old.generation) else {
             return self.make(dir, item).await.map(drop);
         };
 

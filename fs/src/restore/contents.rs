@@ -178,12 +178,7 @@ impl<'a> Old<'a> {
     ///
     /// # Errors
     /// `Corrupt` if the snapshot has lost a block of the file; those of the disk.
-    pub(super) async fn steps_for(
-        &self,
-        source: Source<'_>,
-        now: &Inode,
-        points_back: bool,
-    ) -> Result<Steps> {
+    pub(super) async fn steps_for(&self, source: Source<'_>, now: &Inode) -> Result<Steps> {
         let mut steps = Steps::default();
         if now.kind() != FileKind::File {
             return Ok(steps);
@@ -232,7 +227,7 @@ impl<'a> Old<'a> {
         overwritten.sort_by_key(|record| record.offset);
         Ok(Steps {
             shared,
-            ..self.compare(&runs_of(source, now).await?, &overwritten, points_back)
+            ..self.compare(&runs_of(source, now).await?, &overwritten, true)
         })
     }
 
@@ -243,7 +238,7 @@ impl<'a> Old<'a> {
     }
 
     /// `overwritten` has the records of the snapshot's blocks that have other contents now, in the
-    /// order of the file.
+    /// order of the file. Only the same inode `points_back` at them, because blocks keep their owner.
     fn compare(&self, live: &[Run], overwritten: &[Record], points_back: bool) -> Steps {
         let mut steps = Steps::default();
         let end = self.inode.size.div_ceil(BS);

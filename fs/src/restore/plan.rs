@@ -360,8 +360,7 @@ impl Planner<'_> {
     /// How an inode gets a name that it lacks.
     async fn way_of(&mut self, now: &Inode) -> Result<Way> {
         if now.age.until.is_some() || now.is_orphan() {
-            let may_return =
-                self.plan.means.points_back && !self.plan.means.dead.contains(&now.ino);
+            let may_return = !self.plan.means.dead.contains(&now.ino);
             return Ok(if may_return { Way::Revive } else { Way::Copy });
         }
         for place in self.places(now.ino).await? {
@@ -424,7 +423,6 @@ impl Planner<'_> {
                 .is_some_and(|now| may_have_changed(now, &self.plan.snapshot))
         {
             let then = self.then.clone();
-            let points_back = self.plan.means.points_back;
             let model = Model::read(&then, old.ino).await?;
             let contents =
                 Old::read(Source::disk(then.disk()), &model.inode, &self.plan.snapshot).await?;
@@ -434,7 +432,7 @@ impl Planner<'_> {
                 None if is_first => cost = 1 + model.inode.blocks,
                 None => {}
                 Some(now) => {
-                    let steps = contents.steps_for(stored, now, points_back).await?;
+                    let steps = contents.steps_for(stored, now).await?;
                     differs = !steps.is_empty()
                         || now.size != model.inode.size
                         || !model.matches(stored, now).await?;

@@ -17,8 +17,7 @@ use crate::transfer::record::Path;
 use crate::{FileKind, FsError, NewNode, RenameFlags};
 use cluster::config::SnapshotPoint;
 
-const POINTS_BACK: Means = Means {
-    points_back: true,
+const MEANS: Means = Means {
     keeps_present: true,
     dead: BTreeSet::new(),
     lost: Vec::new(),
@@ -167,9 +166,8 @@ async fn restore_randomly(seed: u64) {
         let all = Vec::from_iter(scene.all());
         let snapshot = all[workload.random.below(all.len() as u64) as usize];
         let means = Means {
-            points_back: seed % 4 != 3,
             keeps_present: workload.random.below(3) > 0,
-            ..POINTS_BACK
+            ..MEANS
         };
         if workload.random.below(2) == 0 {
             let plan = scene.plan(snapshot, &Scope::default(), means.clone()).await;
@@ -250,7 +248,7 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
 
         if collects {
             scene.collect().await;
-            scene.restore(SnapshotPoint(1), POINTS_BACK, &context).await;
+            scene.restore(SnapshotPoint(1), MEANS, &context).await;
         }
 
         // A record that shares a block with the file goes wrong when the file overwrites the block,
@@ -289,9 +287,7 @@ async fn crash_restores() {
             let _ = perform(&scene.fs, dir, *operation, byte).await;
         }
 
-        let plan = scene
-            .plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK)
-            .await;
+        let plan = scene.plan(SnapshotPoint(1), &Scope::default(), MEANS).await;
         states += check_crashes(&mut scene, &format!("{operations:?}"), async |scene| {
             drop(scene.apply(&plan).await)
         })
@@ -315,9 +311,7 @@ fn crashed_revivals_leave_no_orphans() {
     planted::require_found(&[Bug::RevivalBeforeEntry], async || {
         let (mut scene, _) = prepare().await;
         scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();
-        let plan = scene
-            .plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK)
-            .await;
+        let plan = scene.plan(SnapshotPoint(1), &Scope::default(), MEANS).await;
         let before = scene.record();
         scene.apply(&plan).await;
 
@@ -346,7 +340,7 @@ fn later_changes_keep_returned_blocks() {
                 let (mut scene, dir) = prepare().await;
                 let file = scene.fs.lookup(scene.fs.root(), b"a").await.unwrap().ino;
                 scene.write(file, 0..2, 2).await.unwrap();
-                scene.restore(SnapshotPoint(1), POINTS_BACK, "first").await;
+                scene.restore(SnapshotPoint(1), MEANS, "first").await;
                 if snapshot_points {
                     scene.take_snapshot().await;
                 }
@@ -371,7 +365,7 @@ async fn removed_trees_return_without_copies() {
     let snapshot = scene.take_snapshot().await;
     scene.remove_tree(root, "home").await;
     assert!(scene.used().await > 4096 * 88 / 100);
-    assert!(scene.restore(snapshot, POINTS_BACK, "").await < 20);
+    assert!(scene.restore(snapshot, MEANS, "").await < 20);
     assert_eq!(scene.fs.lookup(home, b"large").await.unwrap().ino, large);
     scene.verify("").await;
     scene.end("").await;
@@ -389,15 +383,12 @@ async fn overwritten_files_return_without_lasting_space() {
         scene.write(*file, block..block + 20, 7).await.unwrap();
     }
 
-    assert!(scene.restore(snapshot, POINTS_BACK, "").await < 10);
+    assert!(scene.restore(snapshot, MEANS, "").await < 10);
     scene.verify("").await;
 
     // A second restore finds nothing to do.
     assert_eq!(
-        scene
-            .plan(snapshot, &Scope::default(), POINTS_BACK)
-            .await
-            .counts,
+        scene.plan(snapshot, &Scope::default(), MEANS).await.counts,
         Counts::default()
     );
     scene.end("").await;
@@ -424,7 +415,7 @@ async fn overwritten_files_return_without_free_space() {
             &Scope::default(),
             Means {
                 keeps_present: false,
-                ..POINTS_BACK
+                ..MEANS
             },
         )
         .await;
@@ -446,7 +437,7 @@ async fn changed_files_in_unchanged_directories_return() {
         let file = scene.file_in(scene.dir(outer, "inner").await, "f", 2).await;
         let snapshot = scene.take_snapshot().await;
         scene.write(file, 1..3, 9).await.unwrap();
-        let plan = scene.plan(snapshot, &scope(top), POINTS_BACK).await;
+        let plan = scene.plan(snapshot, &scope(top), MEANS).await;
         scene.apply(&plan).await;
         scene.require_as_in(snapshot, top).await;
     }
@@ -494,7 +485,7 @@ async fn files_outside_the_scope_stay() {
         scene.fs.set_flags(ino, immutable).await.unwrap();
     }
 
-    let plan = scene.plan(snapshot, &scope("dir"), POINTS_BACK).await;
+    let plan = scene.plan(snapshot, &scope("dir"), MEANS).await;
     assert_eq!(scene.apply(&plan).await.failures, []);
     let wanted = [
         "",
@@ -533,7 +524,7 @@ async fn a_dead_directory_gets_a_new_inode() {
             snapshot,
             Means {
                 dead: [home].into(),
-                ..POINTS_BACK
+                ..MEANS
             },
             "",
         )
@@ -588,7 +579,7 @@ async fn names_after_the_plan_stay() {
     scene.fs.unlink(&ROOT, root, b"a").await.unwrap();
 
     let newer = scene.dir(root, "newer").await;
-    let plan = scene.plan(snapshot, &Scope::default(), POINTS_BACK).await;
+    let plan = scene.plan(snapshot, &Scope::default(), MEANS).await;
     scene.file("a", 2).await;
     scene.file_in(newer, "unsaved", 1).await;
 

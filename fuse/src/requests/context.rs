@@ -38,8 +38,8 @@ use crate::kernel::resume::Abilities;
 use crate::loss_guard::{LossGuard, Lost, Source};
 use crate::mappings::Mappings;
 use crate::mount_state::{Greeting, MountState};
+use cluster::Epoch;
 use cluster::config::SnapshotPoint;
-use cluster::{BoxFuture, Epoch};
 use fs::{Attributes, FileSystem, FsError, Ino, MountId};
 use fuser::{Errno, FileHandle, INodeNo};
 use sld::{Locks, Notices};
@@ -58,9 +58,6 @@ pub(crate) const STUCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called with the data or the locks that programs have lost. Must return at once.
 pub type OnLoss = dyn Fn(Lost) + Send + Sync;
-
-/// Makes sure that all nodes enforce the flags of `chattr`. Returns false if one of them cannot.
-pub type EnableFlags = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Makes sure that the kernel's NFS server grants no delegations. Returns whether that has worked.
 pub type StopDelegations = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -114,7 +111,6 @@ pub(crate) struct Mount {
     /// Whether the mount has the option `dirsync`.
     pub(crate) is_dirsync: Arc<AtomicBool>,
     pub(crate) ahead: Arc<Ahead>,
-    pub(crate) enable_flags: EnableFlags,
     /// Notifies other nodes of changes that their kernels would not ask about.
     pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) owner_notices: OwnerNotices,

@@ -125,7 +125,6 @@ impl Mounts {
             opens_devices: options.opens_devices,
             is_dirsync: options.is_dirsync,
             ahead: Arc::default(),
-            enable_flags: options.enable_flags,
             node: options.locks.as_ref().map_or(cluster::NodeId(0), |l| l.1),
             locks: options.locks.map(|l| l.0),
             owner_notices: OwnerNotices::default(),

@@ -5,7 +5,7 @@ use crate::kernel::Lifetime;
 use crate::mount;
 use crate::mount_state::MountState;
 use crate::outlive::EndedMount;
-use crate::requests::context::{EnableFlags, StopDelegations};
+use crate::requests::context::StopDelegations;
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::sharing::{OnRefusal, SharesMappings};
 use crate::requests::tripwire::{OnSyncTrouble, Tripwires};
@@ -60,8 +60,7 @@ pub struct ServeOptions {
     /// Whether each change of names or attributes is durable before its reply. A remount or a
     /// further mount can turn that on.
     pub is_dirsync: Arc<AtomicBool>,
-    /// The mount calls this before it sets a flag.
-    pub enable_flags: EnableFlags,
+
     /// Tells the processes of services. The node keeps none of their changes across an absence.
     pub is_service: IsService,
     /// Whether several nodes may store into the mappings of one file at the same time.
@@ -103,7 +102,6 @@ impl Default for ServeOptions {
             is_read_only: false,
             opens_devices: Arc::new(AtomicBool::new(true)),
             is_dirsync: Arc::default(),
-            enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
             is_service: Arc::new(|_| false),
             shares_mappings: Arc::new(|| false),
             on_refusal: Arc::new(drop),

@@ -10,7 +10,7 @@ use crate::report::size::human;
 use crate::report::status::BLOCK;
 use crate::report::status::classes::part_name;
 use cluster::DiskId;
-use cluster::config::{Class, ClassCommand, Command, Config, Level, PoolCommand};
+use cluster::config::{Class, ClassCommand, Command, Config, PoolCommand};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,10 +38,7 @@ impl Node {
             let Some(disk) = disk_id(&config, self.cluster.local(), &uuid) else {
                 continue;
             };
-            if config.level < Level::MACHINES
-                || config.class_of(disk).is_some()
-                || config.disks[&disk].is_out()
-            {
+            if config.class_of(disk).is_some() || config.disks[&disk].is_out() {
                 continue;
             }
 
@@ -60,12 +57,12 @@ impl Node {
         }
     }
 
-    /// Waits until the cluster knows classes, and briefly until each working disk has one.
+    /// Waits briefly until each working disk has a class.
     ///
     /// # Errors
-    /// If a node is too old.
+    /// If this node is outside the majority.
     pub async fn require_classes(&self) -> Outcome<()> {
-        self.require(Level::MACHINES).await?;
+        self.until_member().await?;
         let are_known = |config: &Config| {
             let mut disks = config.disks.keys();
             disks.all(|disk| !config.serves(*disk) || config.class_of(*disk).is_some())
@@ -80,7 +77,7 @@ impl Node {
     /// Corrects the class of any node's disk. Copies then move by themselves.
     ///
     /// # Errors
-    /// If there is no such disk, or a node is too old.
+    /// If there is no such disk, or this node is outside the majority.
     pub async fn set_class(
         self: &Arc<Self>,
         disk: DiskId,

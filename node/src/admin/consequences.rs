@@ -197,17 +197,12 @@ fn dangers(before: &Config, after: &Config) -> Vec<String> {
     }
 
     for (fs, size) in reverted(before, after) {
-        let repair = if after.has_safeguards() {
-            "the cluster repairs it".into()
-        } else {
-            format!("run 'pulsar fsck {fs} --repair'")
-        };
         let fate = match after.fs_named(&fs) {
             Some((_, info)) if info.copies == 1 => "loses its contents for good",
             _ => "reverts to an older state",
         };
         lines.push(format!(
-            "file system {fs}: {} of its space {fate}; {repair}",
+            "file system {fs}: {} of its space {fate}; the cluster repairs it",
             human(size)
         ));
     }

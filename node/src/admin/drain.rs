@@ -6,7 +6,7 @@ use crate::node::{Answers, Node};
 use crate::report::answer::DrainTarget;
 use crate::report::events::Kind;
 use crate::report::status::node_name;
-use cluster::config::{Command, Drainee, Level, PoolCommand};
+use cluster::config::{Command, Drainee, PoolCommand};
 use cluster::{Config, DiskId};
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ impl Node {
         how: How,
         answers: &Answers,
     ) -> Outcome<String> {
-        self.require(Level::SHRINKING).await?;
+        self.until_member().await?;
         let config = self.config();
         let (drainee, kind, name) = match target {
             DrainTarget::Node(name) => find_node(&config, name)

@@ -6,7 +6,7 @@ use crate::failure::Outcome;
 use crate::node::Node;
 use crate::notice::Notice;
 use cluster::FsId;
-use cluster::config::{Command, Config, EventPeriod, Level, PoolCommand};
+use cluster::config::{Command, Config, EventPeriod, PoolCommand};
 
 impl Node {
     pub(super) async fn set_events(
@@ -16,7 +16,6 @@ impl Node {
         is_on: bool,
         dry_run: bool,
     ) -> Outcome<String> {
-        self.require(Level::REVERTS).await?;
         if dry_run {
             return Ok("nothing was changed".into());
         }

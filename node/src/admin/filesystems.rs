@@ -60,7 +60,7 @@ fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
 impl Node {
     /// Stops or continues the balancing, if the action says so.
     pub async fn balance(&self, action: TaskAction) -> Outcome<()> {
-        self.require(Level::POOL).await?;
+        self.until_member().await?;
         if action != TaskAction::Status {
             self.propose(Command::Pool(PoolCommand::StopBalance(
                 action == TaskAction::Stop,
@@ -78,7 +78,7 @@ impl Node {
         dry_run: bool,
         answers: &Answers,
     ) -> Outcome<String> {
-        self.require(Level::POOL).await?;
+        self.until_member().await?;
         let fs = find_fs(&self.config(), name)?;
         if let FsSetting::Limit(limit) = setting
             && !self.prepare_limit(name, limit, dry_run, answers).await?
@@ -107,7 +107,6 @@ impl Node {
                 )
             }
             FsSetting::Spread(key) => {
-                self.require(Level::PLANNER).await?;
                 let done = key
                     .as_ref()
                     .map_or("keeps its copies on different nodes".into(), |key| {
@@ -223,7 +222,6 @@ impl Node {
 
     /// Lets a file system take this much at once, and keep it.
     async fn reserve(self: &Arc<Self>, fs: FsId, bytes: u64, dry_run: bool) -> Outcome<String> {
-        self.require(Level::REVISIONS).await?;
         let command = Command::Pool(PoolCommand::SetReserve(
             fs,
             bytes.div_ceil(BLOCK_SIZE as u64),
@@ -412,7 +410,6 @@ mod tests {
                 copy.base = u64::from((id.0 - 1) * mirror.blocks);
             }
         }
-        config.level = Level::PLANNER;
         config.pool.limits.insert(FsId(1), None);
         config.pool.is_stopped = true;
 

@@ -4,7 +4,7 @@ use crate::failure::{Context, Outcome, bail};
 use crate::node::Node;
 use crate::report::size::human;
 use crate::report::status::node_name;
-use cluster::config::{Command, Level, PoolCommand};
+use cluster::config::{Command, PoolCommand};
 use cluster::{BLOCK_SIZE, DiskId};
 use mirror::REGION_BLOCKS;
 
@@ -30,7 +30,7 @@ impl Node {
     /// Lets a disk of this node use all of its device. Returns a message for the administrator.
     ///
     /// # Errors
-    /// If the disk does not work here, or a node is too old.
+    /// If the disk does not work here, or this node is outside the majority.
     pub async fn grow_disk(&self, disk: DiskId) -> Outcome<String> {
         let config = self.config();
         let Some(info) = config.disks.get(&disk) else {
@@ -54,7 +54,7 @@ impl Node {
             ));
         }
 
-        self.require(Level::MACHINES).await?;
+        self.until_member().await?;
         let blocks = size.capacity;
         self.mirror.grow_disk(disk, blocks).await.context(what)?;
 

@@ -2,7 +2,7 @@
 
 use crate::failure::{Outcome, bail};
 use crate::node::Node;
-use cluster::config::{Command, Level, PoolCommand, StandInCommand};
+use cluster::config::{Command, PoolCommand, StandInCommand};
 
 /// A shorter wait would heal each disk that a recovery misses for a moment.
 pub const HEALING_WAIT_S_MIN: u32 = 5;
@@ -11,12 +11,12 @@ impl Node {
     /// Changes the settings of the healing on all nodes.
     ///
     /// # Errors
-    /// If the wait is too short, a node is too old, or the cluster has no majority.
+    /// If the wait is too short, or the cluster has no majority.
     pub async fn set_healing(&self, is_on: Option<bool>, wait_s: Option<u32>) -> Outcome<()> {
         if wait_s.is_some_and(|wait_s| wait_s < HEALING_WAIT_S_MIN) {
             bail!("the wait must be at least {HEALING_WAIT_S_MIN} s");
         }
-        self.require(Level::SECTORS).await?;
+        self.until_member().await?;
 
         // No stand-in may begin between the two changes that the administrator wants together.
         let mut commands = Vec::from_iter(wait_s.map(StandInCommand::SetWait));

@@ -82,8 +82,7 @@ fn expired(config: &Config, timers: &mut Timers, now: u64) -> Vec<[u8; 32]> {
 }
 
 impl Node {
-    /// Removes the expired tokens until the node stops, so that no slow clock can revive one. Each
-    /// node does that, because the others may run an older version.
+    /// Removes the expired tokens until the node stops, so that no slow clock can revive one.
     pub(crate) async fn remove_expired_tokens(self: Arc<Self>) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

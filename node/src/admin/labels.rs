@@ -3,7 +3,7 @@
 use super::change::{How, find_node};
 use crate::failure::{Failure, Outcome};
 use crate::node::{Answers, Node};
-use cluster::config::{Applied, Command, Level, PoolCommand};
+use cluster::config::{Applied, Command, PoolCommand};
 use std::sync::Arc;
 
 impl Node {
@@ -18,7 +18,7 @@ impl Node {
         labels: &[(String, Option<String>)],
         answers: &Answers,
     ) -> Outcome<String> {
-        self.require(Level::PLANNER).await?;
+        self.until_member().await?;
         let before = self.config();
         let (node, info) = find_node(&before, name)?;
         let mut after = (*before).clone();

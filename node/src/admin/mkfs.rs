@@ -3,7 +3,7 @@
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Node, time};
 use crate::report::size::human;
-use cluster::config::{Choice, Command, Level, Sizing};
+use cluster::config::{Choice, Command, Sizing};
 use cluster::planner::{self, NewFs};
 use cluster::{BLOCK_SIZE, Config, FsId};
 use fs::{FileSystem, FormatParams};
@@ -29,12 +29,7 @@ impl Node {
         choice: Choice,
     ) -> Outcome<FsId> {
         let blocks = |bytes: Option<u64>| bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64));
-        self.require(if spread.is_some() {
-            Level::PLANNER
-        } else {
-            Level::FIRST
-        })
-        .await?;
+        self.until_member().await?;
         if choice != Choice::default() {
             self.require_classes().await?;
         }
@@ -48,10 +43,8 @@ impl Node {
             choice,
         };
         new.sizing = match space {
-            Space::Pooled(limit) if self.config().level >= Level::POOL => {
-                Sizing::Pooled(blocks(limit))
-            }
-            Space::Pooled(size) | Space::Reserved(size) => Sizing::Reserved(blocks(size)),
+            Space::Pooled(limit) => Sizing::Pooled(blocks(limit)),
+            Space::Reserved(size) => Sizing::Reserved(blocks(size)),
             Space::WithSpare => {
                 planner::creation(&self.config(), &new).map_err(Failure::new)?;
                 let Some(size) = self.config().size_with_spare(&new) else {

@@ -2,16 +2,16 @@
 
 use crate::failure::Outcome;
 use crate::node::Node;
-use cluster::config::{Command, Level, PoolCommand, Priority};
+use cluster::config::{Command, PoolCommand, Priority};
 
 impl Node {
     /// Changes the priority on all nodes if `new` has one, and describes it.
     ///
     /// # Errors
-    /// If a node is too old, or the cluster has no majority.
+    /// If the cluster has no majority.
     pub async fn priority(&self, new: Option<Priority>) -> Outcome<&'static str> {
         if let Some(new) = new {
-            self.require(Level::MACHINES).await?;
+            self.until_member().await?;
             self.propose(Command::Pool(PoolCommand::SetPriority(new)))
                 .await?;
         }

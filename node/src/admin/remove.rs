@@ -5,7 +5,7 @@ use crate::failure::{Failure, Outcome, bail};
 use crate::node::{Answers, Node};
 use crate::questions::NodeFacts;
 use crate::report::answer::Answer;
-use cluster::config::{Command, Config, Drainee, Level};
+use cluster::config::{Command, Config, Drainee};
 use cluster::{DiskId, MirrorId, VecSet, planner};
 use std::sync::Arc;
 
@@ -215,13 +215,7 @@ impl Node {
         how: How,
         answers: &Answers,
     ) -> Outcome<String> {
-        if let Err(failure) = self.require(Level::REVERTS).await {
-            bail!(
-                "{failure}. Until then, only 'pulsar node remove NODE --accept-loss' gives a disk \
-                 up, together with its stopped node"
-            );
-        }
-
+        self.until_member().await?;
         let command =
             planner::accepted_loss(&self.config(), Drainee::Disk(disk)).map_err(Failure::new)?;
         let Some(made) = self.change(command, how, answers).await? else {

@@ -6,7 +6,7 @@
 
 use crate::node::Node;
 use crate::questions::NodeFacts;
-use cluster::config::{Config, Level};
+use cluster::config::Config;
 use cluster::{FsId, NodeId, VecMap};
 
 /// The facts of the nodes that have answered.
@@ -81,26 +81,16 @@ fn of_snapshots(config: &Config, fs: FsId) -> Option<String> {
     ))
 }
 
-/// Names the nodes whose mounts are unknown, and those that may write across the revert.
+/// Names the nodes whose mounts are unknown.
 fn of_nodes(config: &Config, answered: &Answered) -> Vec<String> {
-    const DANGER: &str = "can write abandoned changes onto the copies that stay";
     let mut lines = Vec::new();
     for (id, node) in &config.nodes {
-        let name = &node.name;
-        match answered.get(id) {
-            Some(facts) if facts.level() >= Level::REVERTS => {}
-            Some(_) => lines.push(format!(
-                "warning: {name} runs an old version, which {DANGER}; first run 'pulsar stop' \
-                 there, or upgrade it if the cluster needs its copies or its vote"
-            )),
-            None if config.level < Level::REVERTS => lines.push(format!(
-                "warning: {name} does not answer, and may run an old version, which {DANGER}; \
-                 first make sure that its daemon has stopped"
-            )),
-            None => lines.push(format!(
-                "{name} does not answer; if programs still use a mount there, restart them when it \
-                 returns"
-            )),
+        if !answered.contains_key(id) {
+            lines.push(format!(
+                "{} does not answer; if programs still use a mount there, restart them when it \
+                 returns",
+                node.name
+            ));
         }
     }
     lines
@@ -112,13 +102,12 @@ mod tests {
     use crate::report::status::MountInfo;
     use crate::testing::three;
 
-    fn facts(level: Level, mounted: &str) -> NodeFacts {
+    fn facts(mounted: &str) -> NodeFacts {
         let mount = MountInfo {
             fs: mounted.into(),
             ..MountInfo::default()
         };
         NodeFacts {
-            level,
             mounts: vec![mount],
             ..NodeFacts::default()
         }
@@ -133,23 +122,16 @@ mod tests {
     #[test]
     fn only_nodes_with_that_mount_pay() {
         let mounts = [(1, "data"), (2, "database"), (3, "data@monday")];
-        let answered = mounts.map(|(id, fs)| (NodeId(id), facts(Level::OWN, fs)));
+        let answered = mounts.map(|(id, fs)| (NodeId(id), facts(fs)));
         let line = of_mounts(&three(), FsId(1), &answered.into()).unwrap();
         assert!(line.contains("mounted on n1, n3:"), "{line}");
     }
 
     #[test]
-    fn old_and_unknown_versions_get_warnings() {
-        let levels = [(1, Level::REVERTS), (2, Level::MACHINES)];
-        let answered = levels.map(|(id, level)| (NodeId(id), facts(level, "data")));
-        let mut upgrading = three();
-        upgrading.level = Level::MACHINES;
-        let lines = of_nodes(&upgrading, &answered.into());
-        assert_eq!(lines.len(), 2);
-        assert!(lines[0].starts_with("warning: n2 runs an old version"));
-        assert!(lines[1].starts_with("warning: n3 does not answer"));
-
-        let text = of_nodes(&three(), &Answered::new()).concat();
-        assert!(text.contains("n3 does not answer") && !text.contains("warning"));
+    fn only_silent_nodes_are_named() {
+        let answered = [1, 2].map(|id| (NodeId(id), facts("data")));
+        let lines = of_nodes(&three(), &answered.into());
+        assert_eq!(lines.len(), 1);
+        assert!(lines[0].starts_with("n3 does not answer"));
     }
 }

@@ -4,15 +4,15 @@ use crate::failure::{Outcome, bail};
 use crate::node::{Answers, Node};
 use crate::report::answer::Answer;
 use cluster::Timing;
-use cluster::config::{Command, Level, PoolCommand, TimingCommand};
+use cluster::config::{Command, PoolCommand, TimingCommand};
 
 impl Node {
     /// Changes the timing of a cluster that was created with `initial`.
     ///
     /// # Errors
-    /// If a node is down or too old, or the change does not end in time.
+    /// If a node is down, or the change does not end in time.
     pub async fn set_timing(&self, initial: Timing, to: Timing, answers: &Answers) -> Outcome<()> {
-        self.require(Level::MACHINES).await?;
+        self.until_member().await?;
         let from = self.settled_timing(initial, answers).await?;
         if from == to {
             return Ok(());

@@ -1,8 +1,7 @@
 //! The two kinds of time by which a node deletes, schedules and warns: the date of the cluster, and
 //! its running time. `date` and `timers` have the rules.
 //!
-//! Invariant: neither of them writes to Raft's log or to a disk of the pool, and neither needs a
-//! feature level. A node of an older version tells no time, and has no say in the date.
+//! Invariant: neither of them writes to Raft's log or to a disk of the pool.
 //!
 //! Excludes: the times of files and events, which come from the node's own clock, and the leases.
 
@@ -40,11 +39,10 @@ const APART_MIN: Duration = Duration::from_secs(10);
 
 /// The clock of another node.
 #[derive(Clone, Copy, Debug)]
-enum PeerClock {
-    /// It showed these seconds since 1970 at this moment.
-    Showed(u64, Instant),
-    /// The node's version does not tell its time.
-    Untold,
+struct PeerClock {
+    /// The seconds since 1970 that it has shown.
+    seconds: u64,
+    read_at: Instant,
 }
 
 /// What a node knows about time.
@@ -192,11 +190,12 @@ impl Node {
         let mut others = Others::default();
         for node in up {
             match peers.get(&node) {
-                Some(PeerClock::Showed(seconds, at)) => {
-                    let now_s = seconds.saturating_add(at.elapsed().as_secs());
+                Some(clock) => {
+                    let now_s = clock
+                        .seconds
+                        .saturating_add(clock.read_at.elapsed().as_secs());
                     others.told.insert(node, now_s);
                 }
-                Some(PeerClock::Untold) => {}
                 None => others.unheard.push(node),
             }
         }
@@ -209,9 +208,9 @@ impl Node {
         let mut peers = self.clocks.peers.lock();
         peers.retain(|node, _| up.contains(node));
         for (node, facts) in replies {
-            let clock = match facts.clock_s {
-                Some(seconds) => PeerClock::Showed(seconds, Instant::now()),
-                None => PeerClock::Untold,
+            let clock = PeerClock {
+                seconds: facts.clock_s,
+                read_at: Instant::now(),
             };
             peers.insert(*node, clock);
         }

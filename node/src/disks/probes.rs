@@ -3,17 +3,17 @@
 //! Invariants:
 //! - A check reports a disk as failed only when the configuration has it out of service. The copies
 //!   of a node that stops afterwards therefore stay current.
-//! - A check ends within [`PROBE_TIME_MAX`], and waits for no node that is down or too old.
+//! - A check ends within [`PROBE_TIME_MAX`], and waits for no node that is down.
 
 use crate::admin::find_node;
 use crate::failure::Outcome;
 use crate::node::Node;
-use crate::questions::{NodeFacts, ProbeReply};
+use crate::questions::ProbeReply;
 use crate::report::answer::{DrainTarget, ProbeScope};
 use crate::report::events::Kind;
 use crate::report::status::drives::{Doubt, doubt_about};
 use crate::report::status::{Problem, Severity};
-use cluster::config::{Drainee, Level, MemberState};
+use cluster::config::{Drainee, MemberState};
 use cluster::{Config, DiskId, NodeId, VecMap, VecSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,10 +119,6 @@ impl Node {
         mut disks: Vec<DiskId>,
     ) -> Vec<(DiskId, Doubt)> {
         let check = async {
-            if self.is_too_old_for_probes(node).await {
-                return Doubt::OldNode;
-            }
-
             // A failed disk stays in the list until this node's configuration knows of the failure.
             loop {
                 let mut replies = self
@@ -153,17 +149,6 @@ impl Node {
             )
         };
         disks.into_iter().map(judge).collect()
-    }
-
-    /// An older daemon would not reply to the question at all.
-    pub(crate) async fn is_too_old_for_probes(&self, node: NodeId) -> bool {
-        while self.config().level < Level::REVERTS {
-            if let Some(facts) = self.ask::<NodeFacts>(&[node], ()).await.remove(&node) {
-                return facts.level() < Level::REVERTS;
-            }
-            sleep(POLL).await;
-        }
-        false
     }
 
     pub(crate) fn reaches(&self, node: NodeId) -> bool {

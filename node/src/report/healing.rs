@@ -2,7 +2,7 @@
 
 use super::events::{Kind, News};
 use super::size::{duration, human};
-use cluster::config::{Level, MemberState};
+use cluster::config::MemberState;
 use cluster::planner::{self, HealingObstacle, Storage};
 use cluster::{BLOCK_SIZE, Config, DiskId, Epoch, MirrorId, VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -213,12 +213,8 @@ fn all_storages(config: &Config, facts: &[HealingFacts]) -> Vec<Storage> {
 }
 
 impl HealingStatus {
-    /// Describes the healing from the facts of all nodes. `None` until all nodes can heal.
-    pub(crate) fn of(config: &Config, facts: &[HealingFacts], has_full_disk: bool) -> Option<Self> {
-        if config.level < Level::SECTORS {
-            return None;
-        }
-
+    /// Describes the healing from the facts of all nodes.
+    pub(crate) fn of(config: &Config, facts: &[HealingFacts], has_full_disk: bool) -> Self {
         let copies = absent_copies(config);
         let in_need = config.in_need_of_stand_ins(&copies);
         let plan = planner::stand_ins(config, &copies, &all_storages(config, facts));
@@ -251,12 +247,12 @@ impl HealingStatus {
             }
         }
 
-        Some(HealingStatus {
+        HealingStatus {
             enabled: config.stand_ins.is_on(),
             wait_s: config.stand_ins.wait_s.into(),
             absent: absent.into_values().collect(),
             stand_ins: stand_in_disks(config),
-        })
+        }
     }
 }
 
@@ -370,8 +366,8 @@ pub(super) fn add_news(was: &Config, config: &Config, news: &mut Vec<News>) {
     let before = &was.stand_ins;
     let now = &config.stand_ins;
     let wait = duration(now.wait_s.into());
-    // A node that joins sees the level rise, which is no news.
-    if was.level >= Level::SECTORS && (before.is_on(), before.wait_s) != (now.is_on(), now.wait_s) {
+    // The first configuration that a new node sees is no news.
+    if !was.nodes.is_empty() && (before.is_on(), before.wait_s) != (now.is_on(), now.wait_s) {
         let state = if now.is_on() { "on" } else { "stopped" };
         add(
             false,
@@ -479,7 +475,6 @@ mod tests {
 
     fn with_dead_disk() -> Config {
         let mut config = three();
-        config.level = Level::OWN;
         config.stand_ins.switch = HealingSwitch::On;
         config.apply(&Command::DiskFault { disk: DEAD });
         config
@@ -500,7 +495,7 @@ mod tests {
             state,
         });
 
-        let status = HealingStatus::of(&config, &[], false).unwrap();
+        let status = HealingStatus::of(&config, &[], false);
         assert_eq!(status.absent[0].filling_bytes, 0);
         assert_eq!(status.absent[0].hindrances[0].reason, Hindrance::NoSource);
     }
@@ -516,7 +511,7 @@ mod tests {
             };
         }
 
-        let status = HealingStatus::of(&config, &[], true).unwrap();
+        let status = HealingStatus::of(&config, &[], true);
         assert_eq!(
             status.absent[0].progress(),
             "1.0 GiB can get no stand-in, because a disk waits for space; 1.0 GiB can get no \

@@ -93,7 +93,7 @@ mod tests {
     use crate::admin::consequences::consequences;
     use crate::report::status::{assess, drops};
     use crate::testing::{facts, three, view};
-    use cluster::config::{BlockSpan, Command, Config, Level, LostRun};
+    use cluster::config::{BlockSpan, Command, Config, LostRun};
     use cluster::{BlockNo, DiskId, MirrorId, NodeId, planner};
 
     /// A cluster in which a node is down, and the mirror on n1 and n2 has lost a block.
@@ -119,7 +119,6 @@ mod tests {
     #[test]
     fn dry_runs_warn_of_lost_blocks() {
         let mut before = without(NodeId(2));
-        before.level = Level::OWN;
         let removal = |config: &Config, disk| {
             let mut after = config.clone();
             let leave = true;

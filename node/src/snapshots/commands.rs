@@ -271,9 +271,7 @@ impl Node {
             snapshots: all.shown().map(status).collect(),
             held_bytes: frees(all.shown().map(|snapshot| snapshot.number).collect()),
             is_freeing: all.unswept.is_some(),
-            is_freeing_unasked: all.unswept.is_some()
-                && config.level >= Level::HOLDS
-                && !retention.owes_space,
+            is_freeing_unasked: all.unswept.is_some() && !retention.owes_space,
             schedule: all.schedule,
             paused_schedule: retention.paused,
             at: retention.at.clone(),
@@ -356,12 +354,8 @@ impl Node {
             ));
         }
 
-        if config.level < Level::HOLDS {
-            self.delete_snapshots(id, numbers).await?;
-        } else {
-            self.change_retention(id, RetentionCommand::Delete(numbers))
-                .await?;
-        }
+        self.change_retention(id, RetentionCommand::Delete(numbers))
+            .await?;
 
         Ok(match self.free_deleted(name, &mut tell(answers)).await {
             Ok(0) => format!("deleted {list}"),
@@ -381,7 +375,7 @@ impl Node {
             "holding {} under the tag {tag}",
             names_of(config.snapshots_of(id), &numbers)
         );
-        self.require(Level::HOLDS).await?;
+        self.until_member().await?;
         self.change_retention(id, RetentionCommand::Hold(numbers, tag))
             .await
             .map(|()| text)
@@ -442,14 +436,8 @@ impl Node {
             self.change_snapshots(id, SnapshotCommand::Schedule(None))
                 .await?;
         } else if self.config().snapshots_of(id).schedule.is_some() {
-            // A cluster with an older node can only forget the schedule.
-            match self.require(Level::HOLDS).await {
-                Ok(()) => self.change_retention(id, RetentionCommand::Pause).await?,
-                Err(_) => {
-                    self.change_snapshots(id, SnapshotCommand::Schedule(None))
-                        .await?
-                }
-            }
+            self.until_member().await?;
+            self.change_retention(id, RetentionCommand::Pause).await?;
         }
 
         Ok(match self.config().retention_of(id).paused {
@@ -494,7 +482,7 @@ impl Node {
             Some(edit) if config.level >= Level::GUARDS => {
                 command = RetentionCommand::EditSchedule(Box::new(edit));
             }
-            // For rc.4: its log cannot compare, so a change from the last moment can still get
+            // Window rc.4: its log cannot compare, so a change from the last moment can still get
             // lost.
             Some(edit) => config
                 .admit_schedule_edit(id, &edit)
@@ -513,20 +501,9 @@ impl Node {
     ) -> Outcome<String> {
         let (id, _) = self.filesystem(name).await?;
         require_numbers(&self.config(), id, &[], schedule)?;
-        self.require(if at.is_some() {
-            Level::HOLDS
-        } else {
-            Level::SNAPSHOTS
-        })
-        .await?;
-
-        if self.config().level < Level::HOLDS {
-            self.change_snapshots(id, SnapshotCommand::Schedule(Some(schedule)))
-                .await?;
-        } else {
-            self.store_schedule(id, RetentionCommand::Schedule(schedule, at), edit)
-                .await?;
-        }
+        self.until_member().await?;
+        self.store_schedule(id, RetentionCommand::Schedule(schedule, at), edit)
+            .await?;
 
         let at = self.config().retention_of(id).at.clone();
         let text = format!("{name} {}", keeps(schedule, at.as_ref()));
@@ -567,7 +544,7 @@ impl Node {
 
         let subject = format!("the schedule of {name} for {}", new.paths.join(", "));
         let command = RetentionCommand::SetScopedSchedule(new.clone());
-        self.require(Level::SCOPES).await?;
+        self.until_member().await?;
         if new.is_paused {
             self.store_schedule(id, command, edit).await?;
             return Ok(format!(

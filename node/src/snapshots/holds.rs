@@ -9,7 +9,7 @@ use super::expiry::LIFETIME_S;
 use crate::failure::Outcome;
 use crate::node::{NEWS_TIME_MAX, Node};
 use cluster::config::{
-    Command, Level, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work,
+    Command, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work,
 };
 use cluster::{FsId, VecSet};
 use parking_lot::Mutex;
@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// Holds a snapshot, unless this daemon does the same work in that file system already.
-    // For rc.4: only a restore without a record needs this.
+    // Window rc.4: only a restore without a record needs this.
     pub(super) fn hold_snapshot_alone(
         &self,
         fs: FsId,
@@ -117,7 +117,7 @@ impl Node {
             .map_or(held.is_empty(), |known| *known == held);
 
         // Before this node is a member, the configuration shows the incarnation of its predecessor.
-        if !is_known && view.member && config.level >= Level::HOLDS {
+        if !is_known && view.member {
             // The cluster refuses this only if the file system is gone.
             let _ = self
                 .commit(Command::Pool(PoolCommand::Retention(

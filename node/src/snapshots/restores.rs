@@ -40,7 +40,7 @@ pub struct RestoreGuard {
     node: Arc<Node>,
     fs: FsId,
     record: RestoreRecord,
-    /// For rc.4: what stands in for the record.
+    // Window rc.4: its log has no records, so these tags stand in for one.
     tagged: Option<Tagged>,
     /// The end that the restore would have if it stopped now.
     pub outcome: RestoreEnd,
@@ -72,7 +72,7 @@ impl RestoreGuard {
     /// # Errors
     /// If another restore runs there, or this node was declared dead meanwhile.
     pub async fn owe(&self, paths: &[String]) -> Outcome<()> {
-        // For rc.4: its log has no records.
+        // Window rc.4: its log has no records.
         if self.tagged.is_some() {
             return Ok(());
         }

@@ -14,8 +14,7 @@ use crate::report::names::{shell_word, show_name};
 use crate::report::volumes::{TOP, name_in};
 use cluster::FsId;
 use cluster::config::{
-    Expiry, Level, Life, Origin, SCOPE_PATHS_MAX, ScopePart, Snapshot, SnapshotScope, Title,
-    is_within,
+    Expiry, Life, Origin, SCOPE_PATHS_MAX, ScopePart, Snapshot, SnapshotScope, Title, is_within,
 };
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError};
@@ -293,8 +292,8 @@ impl Node {
         progress: Progress<'_>,
     ) -> Outcome<Outcome<PreparedScope>> {
         let (id, fs) = self.filesystem_until_revert(name).await?;
-        if let Err(too_old) = self.require(Level::SCOPES).await {
-            return Ok(Err(too_old));
+        if let Err(outside) = self.until_member().await {
+            return Ok(Err(outside));
         }
         if paths.len() > SCOPE_PATHS_MAX {
             return Ok(Err(Failure::new(format!(

@@ -84,7 +84,7 @@ impl Node {
     /// Lets all nodes write back what programs have stored in shared mappings. Otherwise a restore
     /// would take their files for unchanged.
     pub async fn gather_mapped_stores(&self, fs: FsId) {
-        // For rc.4: it does not know the question, and so `users_of` will name it.
+        // Window rc.4: it does not know the question, and so `users_of` will name it.
         if self.config().level < Level::GUARDS {
             return;
         }
@@ -157,7 +157,7 @@ impl Node {
     }
 
     /// Takes the nodes that do not know the question out of `nodes`, and asks for their locks.
-    // For rc.4: it cannot tell who writes or runs a file.
+    // Window rc.4: it cannot tell who writes or runs a file.
     async fn ask_older_nodes(
         &self,
         fs: FsId,
@@ -174,7 +174,7 @@ impl Node {
         let mut older = Vec::new();
         for node in std::mem::take(nodes) {
             match all_facts.get(&node) {
-                Some(facts) if facts.level() >= Level::GUARDS => {
+                Some(facts) if facts.level >= Level::GUARDS => {
                     nodes.insert(node);
                 }
                 Some(facts) if facts.mounts.iter().any(|own| Some(&own.fs) == fs_name) => {

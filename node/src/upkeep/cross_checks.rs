@@ -13,7 +13,7 @@
 
 use crate::report::status::PendingDrop;
 use cluster::config::{
-    BlockSpan, DiskHealth, Level, Member, MemberState, MirrorInfo, PlanStep, PoolCommand,
+    BlockSpan, DiskHealth, Member, MemberState, MirrorInfo, PlanStep, PoolCommand,
 };
 use cluster::{BlockNo, Command, Config, DiskId, MirrorId, VecMap, VecSet};
 use mirror::{CrossCheck, CrossCheckDamage, Mirror, REGION_BLOCKS};
@@ -67,7 +67,6 @@ impl Job {
     fn has_outlived_its_losses(&self, config: &Config, mirror: MirrorId) -> bool {
         matches!(self.stage, Stage::Finished { damage, .. } if damage.lost_blocks > 0)
             && self.has_finished_for(CHECK_AGAIN_AFTER)
-            && config.level >= Level::SECTORS
             && !has_listed_losses(config, mirror)
     }
 
@@ -433,7 +432,6 @@ mod tests {
     /// Whether the disk loses a copy after these commands, before any check has run.
     fn drops_unchecked(commands: [Command; 2]) -> bool {
         let mut config = test_config(3, 2, REGION_BLOCKS);
-        config.level = Level::OWN;
         let mut checks = CrossChecks::default();
         for command in commands {
             config.apply(&command);
@@ -461,7 +459,6 @@ mod tests {
     fn listed_losses_keep_the_absent_copy() {
         let mirror = MirrorId(1);
         let mut config = test_config(3, 3, REGION_BLOCKS);
-        config.level = Level::OWN;
         let epoch = config.epoch;
         config.apply(&Command::Recovered { epoch });
         config.apply(&DROPS_OUT);

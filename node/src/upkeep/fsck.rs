@@ -341,10 +341,7 @@ mod tests {
 
     /// Judges a cluster whose first mirror has copies in these states, on n1, n2 and n3.
     fn with(states: &[MemberState]) -> Copies {
-        let mut config = Config {
-            level: cluster::config::Level::POOL,
-            ..three()
-        };
+        let mut config = three();
         let copies = states.iter().zip(1..).map(|(state, disk)| Member {
             disk: DiskId(disk),
             base: 0,

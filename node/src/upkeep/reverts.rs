@@ -20,7 +20,7 @@ use crate::report::check::place_of;
 use crate::report::events::Kind;
 use crate::report::losses::Cause;
 use crate::report::status::reverted::{awaited, cause_of};
-use cluster::config::{Command, Config, Level, PoolCommand, SnapshotCommand};
+use cluster::config::{Command, Config, PoolCommand, SnapshotCommand};
 use cluster::{Epoch, FsId, Layer, VecMap};
 use fs::upkeep::check::{Problem, Report, cause};
 use fs::{FileSystem, Ino};
@@ -253,7 +253,7 @@ impl Node {
             return Ok(());
         };
 
-        self.require(Level::REVERTS).await?;
+        self.until_member().await?;
         self.delete_counts(id).await?;
         self.change_snapshots(id, SnapshotCommand::ForgetQuotaFile(file.0))
             .await?;

@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::questions::{PauseReply, ScrubFacts, ScrubReply};
 use crate::report::answer::{TaskAction, TaskReport, TaskState};
 use crate::report::status::{SCHEMA_VERSION, node_name};
-use cluster::config::{Config, Level};
+use cluster::config::Config;
 use mirror::{DiskStatus, ScrubOrder};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +24,10 @@ impl Node {
     /// Starts or stops the scrub on all nodes that are up, and reports its progress.
     ///
     /// # Errors
-    /// If the action is to stop, and the program of some node cannot do that.
+    /// If the action is to stop, and this node is outside the majority.
     pub async fn scrub(&self, action: TaskAction) -> Outcome<TaskReport> {
         if action == TaskAction::Stop {
-            self.require(Level::MACHINES).await?;
+            self.until_member().await?;
         }
         let answers = self.ask_all::<ScrubReply>(action).await.into_iter();
         let nodes = answers.map(|(name, reply)| (name, reply.map(|reply| reply.scrub)));
@@ -37,9 +37,9 @@ impl Node {
     /// Pauses or resumes the scrubs of all nodes that are up, and reports their progress.
     ///
     /// # Errors
-    /// If the program of some node cannot do that.
+    /// If this node is outside the majority.
     pub async fn pause_scrub(&self, is_paused: bool) -> Outcome<TaskReport> {
-        self.require(Level::MACHINES).await?;
+        self.until_member().await?;
         let answers = self.ask_all::<PauseReply>(is_paused).await.into_iter();
         let nodes = answers.map(|(name, reply)| (name, reply.map(|reply| reply.scrub)));
         Ok(scrub_report(nodes.chain(absent_nodes(&self.config()))))

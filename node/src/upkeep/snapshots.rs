@@ -11,7 +11,7 @@ use crate::report::status::{BLOCK, SpaceUse};
 use crate::snapshots::Task;
 use crate::snapshots::schedule::{self, Periods};
 use crate::snapshots::scopes::{SortedPaths, sort_paths};
-use cluster::config::{Config, Level, Life, Origin, RetentionCommand, SnapshotPoint, Snapshots};
+use cluster::config::{Config, Life, Origin, RetentionCommand, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecMap, VecSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -485,16 +485,6 @@ impl Node {
 
     /// Runs the jobs until the node stops.
     pub(crate) async fn tend_snapshots(self: Arc<Self>) {
-        if self
-            .cluster
-            .view()
-            .wait_for(|view| view.config.level >= Level::SNAPSHOTS)
-            .await
-            .is_err()
-        {
-            return;
-        }
-
         let mut tasks = JoinSet::new();
         let mut running = VecSet::new();
         let mut failing = VecMap::new();

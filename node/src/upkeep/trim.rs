@@ -8,7 +8,7 @@ use crate::node::{Node, find_fs};
 use crate::questions::PromiseReply;
 use crate::report::events::Kind;
 use crate::report::size::human;
-use cluster::config::{Config, Level};
+use cluster::config::Config;
 use cluster::ids::REGION_BLOCKS;
 use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId, VecMap, VecSet};
 use sld::{Promise, ReleaseError};
@@ -78,7 +78,7 @@ impl Node {
             let config = self.config();
             let before = std::mem::take(&mut earlier);
             let is_mine = config.nodes.keys().next() == Some(&self.cluster().local());
-            if !(is_mine && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
+            if !(is_mine && config.nodes.values().all(|node| node.up)) {
                 continue;
             }
 
@@ -104,7 +104,7 @@ impl Node {
 
     /// Releases all empty mirrors of a pooled file system. Returns the number of their blocks.
     async fn trim(&self, fs: FsId, dry_run: bool) -> Outcome<u64> {
-        self.require(Level::SHRINKING).await?;
+        self.until_member().await?;
         let config = self.config();
         let what = format!("cannot trim {}", name_of(&config, fs));
         if let Some(down) = config.nodes.values().find(|node| !node.up) {

@@ -8,7 +8,6 @@ use crate::agent::Question;
 use crate::kind::GroupKind;
 use crate::{Findings, Name, Services};
 use cluster::NodeId;
-use cluster::config::Level;
 use core::net::IpAddr;
 use node::failure::{Failure, Outcome};
 use node::report::status::node_name;
@@ -199,11 +198,6 @@ impl Services {
                     new.name
                 ))
             };
-
-            self.node
-                .require(Level::HOLDS)
-                .await
-                .map_err(|error| refuse(format!("is new: {error}")))?;
 
             let supervisor = world
                 .live(&new.group)

@@ -18,7 +18,7 @@ use crate::store::{FS_NAME, JOURNALS_NAME, Store, is_reserved};
 use crate::troupes::IMAGE_SUFFIX;
 use crate::{Name, Services, Survey, UnitFault, store};
 use cluster::Incarnation;
-use cluster::config::{Level, Revert};
+use cluster::config::Revert;
 use core::net::SocketAddr;
 use node::admin::find_node;
 use node::failure::{Context, Failure, Outcome};
@@ -54,7 +54,6 @@ pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
 fn restart_for_addresses(world: &World, next: &mut Catalog) {
     for new in &mut next.services {
         let can_change = world.is_ready(&new.name)
-            && world.config.level >= Level::HOLDS
             && world
                 .live(&new.group)
                 .is_some_and(|record| record.progress.takes_care)
@@ -503,7 +502,6 @@ impl Services {
         let store = Store::open(&self.node).await?;
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
-        self.admit_log_limits(&world.catalog, &next).await?;
         Box::pin(self.admit_data(&world.catalog, &mut next, answers)).await?;
 
         let retiring = world.catalog.must_retire_for(&next);
@@ -629,18 +627,14 @@ mod tests {
     fn only_old_supervisors_restart_for_addresses() {
         let mut world = world("a.ip = '::2'");
         run_on(&mut world, 1, &["a"]);
-        let mut plan = |level, takes_care| {
-            Arc::make_mut(&mut world.config).level = level;
+        let mut plan = |takes_care| {
             for record in world.records.values_mut() {
                 record.progress.takes_care = takes_care;
             }
             world.plan_for(&applied(&world, "a.ip = '::3'")).concat()
         };
-        assert_eq!(plan(Level::HOLDS, true), "change a (ip), without a restart");
-        assert_eq!(
-            [plan(Level::HOLDS, false), plan(Level::CALLS, true)],
-            ["change a (ip), and restart it"; 2]
-        );
+        assert_eq!(plan(true), "change a (ip), without a restart");
+        assert_eq!(plan(false), "change a (ip), and restart it");
     }
 
     #[test]

@@ -10,8 +10,7 @@ use crate::kind::GroupKind;
 use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
 use crate::{Name, Services};
-use cluster::config::Level;
-use node::failure::{Context, Failure, Outcome};
+use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::MemberStanding;
 use std::sync::Arc;
@@ -77,24 +76,6 @@ fn refused(name: &Name, refusal: &Refusal) -> Failure {
 }
 
 impl Services {
-    /// Refuses a chosen limit of a log while older nodes would drop it.
-    pub(crate) async fn admit_log_limits(&self, before: &Catalog, next: &Catalog) -> Outcome<()> {
-        let is_chosen = |new: &&Service| {
-            let old = before.get(&new.name).and_then(|old| old.spec.max_log());
-            new.spec
-                .max_log()
-                .is_some_and(|bytes| bytes != old.unwrap_or(super::spec::LOG_BYTES))
-        };
-        let Some(Service { name, .. }) = next.wholes().find(is_chosen) else {
-            return Ok(());
-        };
-
-        self.node
-            .require(Level::HOLDS)
-            .await
-            .context(|| format!("troupe {name} cannot have max_log yet"))
-    }
-
     pub(crate) async fn call(
         &self,
         name: &Name,

@@ -6,7 +6,7 @@ use super::consent::Consent;
 use crate::daemons;
 use crate::setup::small_runtime;
 use clap::Args;
-use cluster::config::{Config, Level, MemberState, MirrorInfo};
+use cluster::config::{Config, MemberState, MirrorInfo};
 use cluster::{BLOCK_SIZE, NodeId};
 use consensus::raft::lost::Report;
 use consensus::shell::survivor::{Reports, Survivor};
@@ -238,12 +238,6 @@ fn rejoin(node: Survivor, settings: &Settings, args: &RecoverArgs) -> Outcome<u8
     if node.config.nodes.len() == 1 {
         bail!("{name} is the only node, so it has no other side to rejoin: run 'pulsar start'");
     }
-    if node.config.level < Level::MACHINES {
-        bail!(
-            "not all nodes of this cluster know --rejoin: run 'pulsar node remove {name}' on the \
-             side that stays, and let this machine join again"
-        );
-    }
 
     say!(
         "When {name} rejoins, it erases its copies, and gets new ones from the other side. Files \
@@ -255,12 +249,6 @@ fn rejoin(node: Survivor, settings: &Settings, args: &RecoverArgs) -> Outcome<u8
          to the copies of this side. Programs that use them must then restart, and their \
          snapshots may change."
     );
-    if node.config.level < Level::REVERTS {
-        say!(
-            "In that case, first stop or upgrade each daemon of version 1.0.0-rc.2. It can write \
-             abandoned changes onto those copies."
-        );
-    }
 
     if !args.accept_loss {
         say!("Nothing was changed. To rejoin, run 'pulsar recover --rejoin --accept-loss'.");

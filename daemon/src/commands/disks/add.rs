@@ -12,7 +12,7 @@ use crate::disks::prepare::{Candidate, Tell};
 use crate::disks::{backing, labels, prepare};
 use crate::settings::{DiskSetting, Settings, remove_disk};
 use cluster::DiskId;
-use cluster::config::{Applied, Class, ClassCommand, Command, Config, Drainee, Level, PoolCommand};
+use cluster::config::{Applied, Class, ClassCommand, Command, Config, Drainee, PoolCommand};
 use consensus::shell::identity;
 use mirror::{BlockDevice, FileDevice, OpenDisk};
 use node::Device;
@@ -330,10 +330,6 @@ impl Commands {
         let cluster = self.node.config().cluster;
         let Some(wanted) = ssd else {
             disk.label(cluster, uuid, tell).await?;
-            // Until the upgrade has ended, this node may go back to its older program.
-            if self.node.require(Level::MACHINES).await.is_err() {
-                disk.remove_salt(tell).await?;
-            }
             return Ok(None);
         };
         let checked = self

@@ -10,7 +10,6 @@ use crate::disks::labels;
 use crate::disks::prepare::Tell;
 use crate::disks::ssds::new_front_id;
 use cluster::DiskId;
-use cluster::config::Level;
 use mirror::format::Geometry;
 use mirror::format::halves::{BackLabel, front_blocks};
 use mirror::{BlockDevice, FileDevice};
@@ -47,7 +46,7 @@ impl Commands {
         tell: &Tell,
         answers: &Answers,
     ) -> Outcome<String> {
-        self.node.require(Level::MACHINES).await?;
+        self.node.until_member().await?;
         let _announced = match order {
             FrontOrder::Cancel { disk } => return self.cancel_move(DiskId(disk)).await,
             FrontOrder::Move { disk, .. } => Some(self.ssds.announce_move(DiskId(disk))),

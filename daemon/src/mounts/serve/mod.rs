@@ -9,13 +9,12 @@ use super::keep::{crash, stop};
 use super::report::{delegations, refusals, sync_troubles};
 use super::restore::uncovered::Unmounted;
 use super::{Mounts, Remembered, Source, table};
-use cluster::config::{Level, SnapshotPoint, Work};
+use cluster::config::{SnapshotPoint, Work};
 use fs::FileSystem;
-use fuse::{Delay, EnableFlags, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};
+use fuse::{Delay, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};
 use linux::mounts::Mounted;
 use node::SnapshotHold;
 use node::failure::{Context, Failure, Outcome, bail};
-use node::report::events::Kind;
 use std::ops::Deref;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -276,34 +275,12 @@ impl Mounts {
             mount_state: session.mount_state.clone(),
             hidden_root: session.hidden_root.clone(),
             pinned,
-            enable_flags: self.enable_flags(),
             is_service: Arc::new(move |group| supervisors.fence(group)),
             shares_mappings: Arc::new(move || view.borrow().config.shared_mappings.contains(&fs)),
             on_refusal: refusals::reporter(&self.node, fs),
             on_sync_trouble: Some(sync_troubles::reporter(&self.node, dir)),
             stop_delegations: delegations::stopper(&self.node),
             ..ServeOptions::default()
-        })
-    }
-
-    /// `chattr` can only print an error number, so an event gives the reason for a refusal.
-    fn enable_flags(&self) -> EnableFlags {
-        let node = Arc::downgrade(&self.node);
-        Arc::new(move || {
-            let node = node.upgrade();
-            Box::pin(async move {
-                let Some(node) = node else { return false };
-                let refuse = |e: &Failure| {
-                    node.events()
-                        .add(Kind::Mount, true, format!("chattr has failed: {e}"))
-                };
-                node.config().level >= Level::SNAPSHOTS
-                    || node
-                        .require(Level::SNAPSHOTS)
-                        .await
-                        .inspect_err(refuse)
-                        .is_ok()
-            })
         })
     }
 

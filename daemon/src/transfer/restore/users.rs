@@ -49,7 +49,7 @@ impl Opened {
             );
         }
 
-        // For rc.4: it cannot tell who writes or runs a file.
+        // Window rc.4: it cannot tell who writes or runs a file.
         if !census.older.is_empty() {
             bail!(
                 "the older version on {} cannot tell whether programs write the files of the \

@@ -29,7 +29,7 @@ async fn count_old_times(scene: &Scene, snapshot: SnapshotPoint) -> u64 {
 #[tokio::test]
 async fn restored_files_get_new_change_times() {
     let (mut scene, snapshot) = remove_files(2000).await;
-    let plan = scene.plan(snapshot, &Scope::default(), POINTS_BACK).await;
+    let plan = scene.plan(snapshot, &Scope::default(), MEANS).await;
     let restored = scene.apply(&plan).await;
     assert_eq!(count_old_times(&scene, snapshot).await, 0);
     assert_eq!(restored.old_change_times, 0);
@@ -40,7 +40,7 @@ async fn restored_files_get_new_change_times() {
 #[tokio::test]
 async fn a_full_file_system_keeps_old_times() {
     let (mut scene, snapshot) = remove_files(560).await;
-    let plan = scene.plan(snapshot, &Scope::default(), POINTS_BACK).await;
+    let plan = scene.plan(snapshot, &Scope::default(), MEANS).await;
     let restored = scene.apply(&plan).await;
     scene.require_as_in(snapshot, "").await;
     assert_eq!(restored.old_change_times, 100);
@@ -50,7 +50,7 @@ async fn a_full_file_system_keeps_old_times() {
 #[tokio::test]
 async fn files_return_although_the_space_has_gone() {
     let (mut scene, snapshot) = remove_files(560).await;
-    let mut plan = scene.plan(snapshot, &Scope::default(), POINTS_BACK).await;
+    let mut plan = scene.plan(snapshot, &Scope::default(), MEANS).await;
     plan.change_time = crate::ops::ChangeTime::New;
     let restored = scene.apply(&plan).await;
     assert_eq!(restored.failures, []);
@@ -72,6 +72,6 @@ async fn returned_contents_get_a_new_change_time() {
     scene.write(file, 0..4, 7).await.unwrap();
     scene.fs.take_attributes(file, &model).await.unwrap();
     let before = scene.fs.attributes(file).await.unwrap().ctime;
-    scene.restore(snapshot, POINTS_BACK, "").await;
+    scene.restore(snapshot, MEANS, "").await;
     assert!(scene.fs.attributes(file).await.unwrap().ctime > before);
 }

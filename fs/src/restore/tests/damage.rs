@@ -26,7 +26,7 @@ impl Scene {
         );
         let means = Means {
             lost: lost.to_vec(),
-            ..POINTS_BACK
+            ..MEANS
         };
         let scope = Scope::default();
         let quiet = &mut |_: &str, _, _| {};

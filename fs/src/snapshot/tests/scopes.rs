@@ -227,7 +227,6 @@ impl Scene {
         self.require_diff(&present, &snapshot, &dir, context).await;
 
         let means = Means {
-            points_back: true,
             keeps_present: true,
             ..Means::default()
         };

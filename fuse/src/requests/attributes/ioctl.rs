@@ -11,7 +11,7 @@ use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::errno;
 use crate::requests::upcalls::MountUpcalls;
 use fs::ops::Flags;
-use fs::{FsError, Ino, Result, meters};
+use fs::{Ino, Result, meters};
 use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, ReplyIoctl, Request};
 use linux::held_locks::{self, HeldLock};
 use sld::Claim;
@@ -199,9 +199,6 @@ impl Context {
         // The kernel has checked this too, but another node may have set a flag since.
         permissions::change_flags(caller)?;
         if flags != Flags::default() {
-            if !(self.enable_flags)().await {
-                return Err(FsError::NotSupported);
-            }
             // A flag must not refuse what programs have already stored into mappings.
             self.write_back(node, caller.thread.0).await;
             self.announce(node, None).await;

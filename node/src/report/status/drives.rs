@@ -18,8 +18,6 @@ pub(crate) enum Doubt {
     AlreadyOut,
     /// The disk or its node has not answered in time.
     Unanswered,
-    /// The disk's node has a version without probes.
-    OldNode,
 }
 
 /// Describes a disk of the configuration after its probe.
@@ -29,34 +27,26 @@ pub(crate) fn doubt_about(
     config: &Config,
     inventory: &Inventory,
 ) -> Problem {
-    let (level, finding, action) = match doubt {
+    let (finding, action) = match doubt {
         Doubt::Failed => (
-            Severity::Warning,
             "has failed a test",
             "stop no other node yet; 'pulsar status' says which device to repair or replace",
         ),
         Doubt::AlreadyOut => (
-            Severity::Warning,
             "is out of service",
             "first repair or replace it, as 'pulsar status' says",
         ),
         Doubt::Unanswered => (
-            Severity::Warning,
             "has not answered a test in time",
             "check the kernel log there, and repeat 'pulsar status -x --probe' before you stop \
              another node",
-        ),
-        Doubt::OldNode => (
-            Severity::Ok,
-            "got no test, because that node has an older version",
-            "upgrade that node",
         ),
     };
 
     let node = node_name(config, config.disks[&disk].node);
     let what = format!("disk {disk} on node {node} {finding}");
     let mut problem = Problem::new(ProblemCode::DiskUnconfirmed, what, action)
-        .with_severity(level)
+        .with_severity(Severity::Warning)
         .of_disk(config, disk);
     name_drives(&mut problem, config, inventory);
     problem

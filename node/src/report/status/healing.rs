@@ -11,11 +11,11 @@ use cluster::{Config, DiskId, MirrorId, VecSet};
 use std::collections::BTreeMap;
 
 pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
+    if !status.current {
+        return;
+    }
     let has_full_disk = !facts.no_space.is_empty();
     let healing = HealingStatus::of(config, &facts.absences, has_full_disk);
-    let Some(healing) = healing.filter(|_| status.current) else {
-        return;
-    };
 
     let is_mirrored = config.filesystems.values().any(|fs| fs.copies > 1);
     if is_mirrored && !healing.enabled {
@@ -143,13 +143,11 @@ mod tests {
     use crate::report::healing::{AbsenceReading, HealingFacts};
     use crate::report::status::assess;
     use crate::testing::{facts, three, view};
-    use cluster::config::Level;
     use cluster::{Command, NodeId};
 
     /// The notes and problems of the healing, when d2 has been dead for some minutes.
     fn told(switch: HealingSwitch, minutes: u64, has_full_disk: bool) -> Vec<Problem> {
         let mut config = three();
-        config.level = Level::OWN;
         config.stand_ins.switch = switch;
         let disk = DiskId(2);
         config.apply(&Command::DiskFault { disk });

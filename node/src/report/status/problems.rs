@@ -93,7 +93,7 @@ fn of_ssds(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
 fn of_disks(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
     of_ssds(config, facts, out);
     for (id, disk) in &config.disks {
-        if disk.is_out() && !config.seems_replaced(*id) {
+        if disk.is_out() {
             out.push(of_absent_disk(config, facts, *id).of_disk(config, *id));
         }
     }
@@ -166,7 +166,7 @@ fn absent_disk_at(config: &Config, facts: &Facts, node: NodeId, path: &str) -> O
     for (id, disk) in &config.disks {
         let devices = facts.inventory.get(&disk.uuid);
         let had_path = disk.node == node && devices.is_some_and(|devices| devices.path == path);
-        if had_path && disk.is_out() && !config.seems_replaced(*id) {
+        if had_path && disk.is_out() {
             return Some(*id);
         }
     }
@@ -223,7 +223,6 @@ fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, wording: Wording
         return replace;
     }
 
-    let when = when_disks_can_be_given_up(config);
     let front = front.or_else(|| facts.inventory.ssd_of(&config.disks[&disk].uuid));
     let flag = wording.pick("--fast", "--front");
     let fast = front.map_or_else(String::new, |ssd| format!(" {flag} {ssd}"));
@@ -236,7 +235,7 @@ fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, wording: Wording
             format!("{replace} (after you have solved no_current_copy)")
         }
         Some(Need::Uncompared | Need::Ahead | Need::LastCurrent) => format!(
-            "'pulsar disk remove {disk} --accept-loss'{when}, which {discards} the writes that \
+            "'pulsar disk remove {disk} --accept-loss', which {discards} the writes that \
              only {disk} has, and then 'pulsar disk add PATH{fast}'"
         ),
     }
@@ -256,20 +255,11 @@ fn way_to_replace_ssd(config: &Config, disks: &[DiskId], wording: Wording) -> St
     let disk = copy.disk;
     let discards = wording.pick("gives up", "discards");
     let flag = wording.pick("--fast", "--front");
-    let when = when_disks_can_be_given_up(config);
     format!(
-        "'pulsar disk remove {disk} --accept-loss'{when}, which {discards} the writes that only \
+        "'pulsar disk remove {disk} --accept-loss', which {discards} the writes that only \
          {disk} has; then run 'pulsar disk add PATH --overwrite {flag} SSD' there with the device \
          of {disk}, and see 'pulsar status' again"
     )
-}
-
-fn when_disks_can_be_given_up(config: &Config) -> &'static str {
-    if config.level < cluster::config::Level::REVERTS {
-        " (once all nodes are upgraded)"
-    } else {
-        ""
-    }
 }
 
 fn of_full_places(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
@@ -436,7 +426,7 @@ fn with_older_data(config: &Config, command: &str, absent: BTreeSet<DiskId>) -> 
 }
 
 /// The way out if a running node has lost the disk with a mirror's last current copy.
-fn without_last_copy(config: &Config, mirror: MirrorId, node: NodeId) -> String {
+fn without_last_copy(config: &Config, mirror: MirrorId) -> String {
     let copies = &config.mirrors[&mirror].members;
     let last = copies.iter().find(|copy| {
         config.need_for(mirror, copy, Drainee::Disk(copy.disk)) == Some(Need::LastCurrent)
@@ -447,7 +437,7 @@ fn without_last_copy(config: &Config, mirror: MirrorId, node: NodeId) -> String 
     match last {
         None if failed > 1 => format!("repair another failed disk, or else {NO_OLDER_COPY}"),
         None => NO_OLDER_COPY.into(),
-        Some(copy) if config.level >= cluster::config::Level::REVERTS => {
+        Some(copy) => {
             let others = copies.iter().map(|other| other.disk);
             let mut absent = BTreeSet::from_iter(others.filter(|disk| *disk != copy.disk));
             if absent.iter().any(|disk| config.serves(*disk)) {
@@ -456,11 +446,6 @@ fn without_last_copy(config: &Config, mirror: MirrorId, node: NodeId) -> String 
             let command = format!("'pulsar disk remove {} --accept-loss'", copy.disk);
             with_older_data(config, &command, absent)
         }
-        Some(_) => format!(
-            "stop pulsard on {name}, and run 'pulsar node remove {name} --accept-loss' on another \
-             node",
-            name = node_name(config, node)
-        ),
     }
 }
 
@@ -504,7 +489,7 @@ fn rescue_on(
         }
         action
     } else {
-        let way_out = without_last_copy(config, id, node);
+        let way_out = without_last_copy(config, id);
         format!("{repair}: the newest data is there; if the disk is lost, {way_out}")
     };
     Rescue {
@@ -667,7 +652,6 @@ mod tests {
     use crate::testing::three;
     use cluster::Command;
     use cluster::Epoch;
-    use cluster::config::Level;
 
     #[test]
     fn a_last_copys_successor_keeps_the_ssd() {
@@ -681,10 +665,6 @@ mod tests {
 
         let advice = way_to_replace(&config, &facts, DiskId(1), Wording::Released);
         assert!(advice.ends_with("PATH --fast /dev/nvme0n1'"), "{advice}");
-
-        config.level = Level::MACHINES;
-        let advice = way_to_replace(&config, &facts, DiskId(1), Wording::Released);
-        assert!(advice.contains("once all nodes are upgraded"), "{advice}");
     }
 
     #[test]
@@ -718,21 +698,15 @@ mod tests {
 
     #[test]
     fn a_lost_node_has_a_way_out() {
-        // Until an upgrade ends, a copy that needs a full resync cannot take over.
-        for (level, since, way_out) in [
-            (Level::OWN, 1, "node remove n2 --accept-loss"),
-            (Level::OWN, 0, "node remove n2 --accept-loss"),
-            (Level::REVERTS, 0, "pulsar salvage"),
-        ] {
+        for since in [1, 0] {
             let mut config = three();
-            config.level = level;
             config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
             config.apply(&Command::DiskBehind {
                 disk: DiskId(1),
                 epoch: Epoch(since),
             });
             let action = bring_back(&config, &[NodeId(2)]);
-            assert!(action.contains(way_out), "{action}");
+            assert!(action.contains("node remove n2 --accept-loss"), "{action}");
         }
     }
 }

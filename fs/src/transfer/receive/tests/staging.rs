@@ -860,7 +860,6 @@ async fn streams_follow_restores() {
             let present = sites.f.snap();
             let wanted = &taken[random.below(taken.len() as u64) as usize];
             let means = crate::restore::Means {
-                points_back: true,
                 keeps_present: true,
                 ..Default::default()
             };

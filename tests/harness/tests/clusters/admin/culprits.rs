@@ -2,7 +2,6 @@
 
 use crate::backups::quotas::cost;
 use crate::common::{pulsar, soon};
-use crate::releases::upgrades::{THIRD_CANDIDATE, release, running};
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -154,28 +153,6 @@ fn bytes_and_flushes_agree(cluster: &RealCluster) {
 
     let short = find("command", json!("touch"));
     assert!(short["ended_processes"].as_u64() > Some(1) || short["pid"].is_u64());
-}
-
-#[test]
-#[ignore = "long: builds an old release"]
-fn top_tolerates_older_nodes() {
-    let Some(previous) = release(THIRD_CANDIDATE) else {
-        return;
-    };
-    let (installed, cluster) = running(&previous);
-    let old = top(&cluster, 1, &[])["missing_nodes"][0].to_string();
-    assert!(old.contains("too old"), "{old}");
-
-    let upgrade = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
-    sh(installed.path(), &upgrade);
-    pulsar(&cluster, 1, &["restart"]);
-    cluster.wait_healthy();
-    soon("a report that names both older nodes", || {
-        let reason = "its version is too old to count them";
-        let missing = ["n2", "n3"].map(|node| json!({ "node": node, "reason": reason }));
-        top(&cluster, 1, &["--all"])["missing_nodes"] == json!(missing)
-    });
-    assert!(!cluster.logs().contains("cannot decode"));
 }
 
 #[test]

@@ -244,7 +244,6 @@ async fn restores_notice_overwrites_that_reverts_hide() {
 
 async fn plan(fs: &FileSystem, number: SnapshotPoint, present: SnapshotPoint) -> Result<Plan> {
     let means = Means {
-        points_back: true,
         keeps_present: true,
         dead: BTreeSet::new(),
         lost: Vec::new(),
