@@ -180,7 +180,7 @@ impl Round<'_> {
 
     async fn prepare(&mut self) -> Result<(), String> {
         if self.twist == Twist::Snapshot {
-            // The first snapshot raises the feature level, which needs all nodes.
+            // The file system has had a snapshot before the absence.
             let node = self.world.node(self.peer).ok_or("the peer is down")?;
             let first = within(
                 "a snapshot",

@@ -8,7 +8,7 @@
 pub(crate) mod outages;
 
 use super::taps::Taps;
-use cluster::config::{Command, Config, Level, PoolCommand, StandInCommand};
+use cluster::config::{Command, Config, PoolCommand, StandInCommand};
 use cluster::{Cluster, DiskId, MirrorId, View};
 use consensus::shell::driver::ClusterNode;
 use parking_lot::Mutex;
@@ -72,13 +72,13 @@ impl HealingRecord {
     }
 }
 
-/// Sets the wait and starts the healing, as soon as all nodes know it.
+/// Sets the wait and starts the healing.
 pub(super) async fn administer(cluster: Arc<ClusterNode>, wait_s: u32) {
     let mut views = cluster.view();
     let is_due = |view: &Arc<View>| {
         let own = &view.config.stand_ins;
         let is_set = own.is_on() && own.wait_s == wait_s;
-        view.member && view.config.level >= Level::SECTORS && !is_set
+        view.member && !is_set
     };
     while views.wait_for(is_due).await.is_ok() {
         let is_on = views.borrow().config.stand_ins.is_on();

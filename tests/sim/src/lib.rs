@@ -451,7 +451,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
 
-        // One run in five begins beside a node of version 0.2.0.
+        // One run in five begins beside a node of the last release.
         let needs_new_nodes = matches!(
             plan.mode,
             Mode::Lasting
@@ -469,7 +469,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::ColdStarts
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
-            options.level = cluster::config::Level::SHRINKING;
+            options.level = cluster::config::Level::SECTORS;
         }
 
         // One run in seven has rotating disks. A third of these mix them with flash.
@@ -480,7 +480,6 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         // Three runs in thirteen have fronts. The mode `deaths` arranges its own.
         options.has_fronts = plan.seed % 13 >= 10
             && plan.mode != Mode::Deaths
-            && options.level == cluster::config::Level::OWN
             && plan.planted.is_none_or(Planted::needs_fronts);
 
         if plan
@@ -507,7 +506,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         }
 
         let mut world = World::new(&options).await?;
-        if has_structures_apart(plan) && options.level == cluster::config::Level::OWN {
+        if has_structures_apart(plan) {
             world.separate_structures().await?;
         }
         // One run in eleven has classes of disks.
@@ -548,7 +547,7 @@ pub fn crash_point(
         let mut world = World::new(&WorldOptions {
             planted,
             level: before.level(),
-            has_fronts: seed % 3 == 2 && before.level() == cluster::config::Level::OWN,
+            has_fronts: seed % 3 == 2,
             ..WorldOptions::new(seed, nodes)
         })
         .await?;

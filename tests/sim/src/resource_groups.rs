@@ -17,7 +17,6 @@ use super::terms::Terms;
 use super::world::World;
 use cluster::Layer;
 use cluster::Timing;
-use cluster::config::Level;
 use node::report::status::ServiceState;
 use parking_lot::Mutex;
 use services::Services;
@@ -411,14 +410,6 @@ impl<'a> Run<'a> {
         self.heal().await?;
         // These fail while a service that they need is stopped, or pauses after its failures.
         let file = FILES[self.world.rng.below(FILES.len() as u64) as usize];
-
-        // A cluster with an older node refuses the new options.
-        let is_mixed = self
-            .world
-            .nodes
-            .iter()
-            .any(|machine| *machine.host.level.lock() < Level::HOLDS);
-        let file = if is_mixed { FILES[0] } else { file };
 
         for name in NAMES {
             let _ = self

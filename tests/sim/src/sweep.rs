@@ -29,7 +29,7 @@ pub enum Before {
     /// A node was cut off during its work, and returns with unwritten changes. The others have used
     /// some of them.
     Return,
-    /// The last node has got its new program, so the disks get their summaries and update them.
+    /// The last node has got its new program, so the level rises.
     Upgrade,
     /// The disks free their logs in slices, and each slice updates the summary.
     Slices,
@@ -41,7 +41,7 @@ impl Before {
     /// The level with which the cluster begins.
     pub(super) fn level(self) -> Level {
         if self == Before::Upgrade {
-            Level::HOLDS
+            Level::SECTORS
         } else {
             Level::OWN
         }

@@ -10,7 +10,7 @@
 
 use super::{set_timing, settle};
 use cluster::Timing;
-use cluster::config::{Level, PoolCommand, Timeouts};
+use cluster::config::{PoolCommand, Timeouts};
 use cluster::testing::test_config;
 use cluster::{Command, Config, Instant, NodeId, VecMap};
 use consensus::membership::{Input, Membership, Output, Wire};
@@ -214,7 +214,6 @@ impl Model for LeaseModel {
         config.mirrors.clear();
         config.filesystems.clear();
 
-        config.level = Level::MACHINES;
         let timing = self.timing;
         let node = |id: NodeId| {
             let incarnation = config

@@ -9,7 +9,7 @@
 //! grace.
 
 use super::{set_timing, settle};
-use cluster::config::{Level, Timeouts};
+use cluster::config::Timeouts;
 use cluster::testing::test_config;
 use cluster::{Instant, Timing};
 use services::groups::handover::{Mark, Marking, Tenure, lease_end};
@@ -57,7 +57,6 @@ struct GroupModel {
 /// The timings through which the configuration goes in a change.
 fn stages(from: Timing, to: Timing) -> Vec<Timeouts> {
     let mut config = test_config(2, 2, 1024);
-    config.level = Level::MACHINES;
     let mut stages = vec![config.timeouts(from)];
     config.apply(&set_timing(from, to));
     stages.push(config.timeouts(from));

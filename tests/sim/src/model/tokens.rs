@@ -10,7 +10,6 @@
 //! - When no event is pending, no node waits. So each request is granted, even if nodes take turns.
 
 use super::hash_text;
-use cluster::config::Level;
 use cluster::testing::test_config;
 use cluster::{BlockNo, Config, Epoch, Instant, Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use sld::tokens::holder::{Event, SliceTimes, WaiterId};
@@ -58,8 +57,6 @@ struct TokenModel {
     time_slices: SliceTimes,
     /// Whether each node prefetches the token once.
     prefetches: bool,
-    /// Whether the cluster reaches `Level::SHARING` only during the run.
-    is_upgrading: bool,
     /// A planted bug: the timer of a time slice never fires.
     endless_time_slices: bool,
     /// A planted bug: a holder does not note the blocks that it changes.
@@ -89,8 +86,8 @@ struct Node {
     /// The ends of time slices whose timers run.
     timers: VecDeque<Instant>,
     may_prefetch: bool,
-    /// The epoch, the recovered layer and the level that the node has seen.
-    seen: (Epoch, Layer, Level),
+    /// The epoch and the recovered layer that the node has seen.
+    seen: (Epoch, Layer),
 }
 
 /// The state of all nodes and of the messages in flight.
@@ -115,8 +112,8 @@ struct State {
 }
 
 impl State {
-    fn newest(&self) -> (Epoch, Layer, Level) {
-        (self.config.epoch, self.recovered, self.config.level)
+    fn newest(&self) -> (Epoch, Layer) {
+        (self.config.epoch, self.recovered)
     }
 }
 
@@ -148,7 +145,6 @@ impl Hash for State {
             has_yielded,
             has_overtaken,
             has_woken,
-            config.level,
         );
 
         hash_text(
@@ -172,7 +168,6 @@ enum Action {
     Prefetch(NodeId),
     Done(NodeId),
     Timer(NodeId),
-    Upgrade,
     Flushed(NodeId),
     Deliver(NodeId, NodeId),
     Break(NodeId, NodeId),
@@ -280,7 +275,7 @@ impl TokenModel {
             && state
                 .nodes
                 .values()
-                .all(|n| n.seen >= (epoch, Layer::Cluster, Level::FIRST))
+                .all(|n| n.seen >= (epoch, Layer::Cluster))
         {
             state.recovered = Layer::Mirror;
         }
@@ -312,15 +307,11 @@ impl Model for TokenModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let level = if self.is_upgrading {
-            Level::HOLDS
-        } else {
-            Level::SHARING
-        };
-        let config = Arc::new(Config {
-            level,
-            ..test_config(self.nodes, 2.min(self.nodes), mirror::REGION_BLOCKS)
-        });
+        let config = Arc::new(test_config(
+            self.nodes,
+            2.min(self.nodes),
+            mirror::REGION_BLOCKS,
+        ));
         let nodes = config.nodes.keys().map(|id| {
             let mut tokens = Tokens::new(*id, 8);
             tokens.holder.enable_time_slices(self.time_slices);
@@ -333,7 +324,7 @@ impl Model for TokenModel {
                 flushing: VecDeque::new(),
                 timers: VecDeque::new(),
                 may_prefetch: self.prefetches,
-                seen: (Epoch(0), Layer::None, level),
+                seen: (Epoch(0), Layer::None),
             };
             (*id, node)
         });
@@ -378,7 +369,6 @@ impl Model for TokenModel {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        actions.extend((state.config.level < Level::SHARING).then_some(Action::Upgrade));
         for (id, node) in &state.nodes {
             actions.extend(node.may_prefetch.then_some(Action::Prefetch(*id)));
             actions.extend(node.timers.front().map(|_| Action::Timer(*id)));
@@ -444,7 +434,6 @@ impl Model for TokenModel {
                 node.tokens
                     .with(NOW, step, |h, out| h.check_time_slice(OBJECT, until, out));
             }),
-            Action::Upgrade => Arc::make_mut(&mut state.config).level = Level::SHARING,
             Action::Done(id) => self.act(&mut state, id, |node, step| {
                 let Some(mode) = node.using.take() else {
                     return;
@@ -550,11 +539,7 @@ impl Model for TokenModel {
                 let is_optional = |action: &Action| {
                     matches!(
                         action,
-                        Action::Want(..)
-                            | Action::Prefetch(_)
-                            | Action::Upgrade
-                            | Action::Die(_)
-                            | Action::Break(..)
+                        Action::Want(..) | Action::Prefetch(_) | Action::Die(_) | Action::Break(..)
                     )
                 };
                 let quiet = actions.iter().all(is_optional);
@@ -616,7 +601,6 @@ mod tests {
         deaths: 0,
         time_slices: TIME_SLICES,
         prefetches: false,
-        is_upgrading: false,
         endless_time_slices: false,
         hides_changes: false,
         early_release: false,
@@ -630,15 +614,14 @@ mod tests {
     }
 
     #[test]
-    fn the_level_can_rise_at_any_moment() {
+    fn prefetches_block_no_request() {
         let states = check(TokenModel {
             operations: 1,
             prefetches: true,
-            is_upgrading: true,
             ..MODEL
         });
         eprintln!("{states} states");
-        assert!(states > 1_000);
+        assert!(states > 300);
     }
 
     #[test]
