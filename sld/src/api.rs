@@ -604,6 +604,11 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// reads on, because it puts them back.
     fn refuses_torn_trees(&self) -> bool;
 
+    /// Whether the nodes of trees may store their bounds. See [`crate::Options::stores_bounds`].
+    fn stores_bounds(&self) -> bool {
+        true
+    }
+
     /// The feature level that all nodes have.
     fn level(&self) -> Level;
 

@@ -81,8 +81,8 @@ struct State {
     in_doubt: bool,
     awaits_repair: bool,
     has_older_copy: bool,
-    /// The level of the cluster, if it is not that of this program.
-    level: Option<Level>,
+    /// See [`Disk::stores_bounds`].
+    omits_bounds: bool,
     expects_return: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
@@ -335,9 +335,9 @@ impl MemoryDisk {
         self.shared.state.lock().awaits_repair = awaits_repair;
     }
 
-    /// Simulates a cluster with older programs.
-    pub fn set_level(&self, level: Level) {
-        self.shared.state.lock().level = Some(level);
+    /// Simulates the offline repair of a cluster that knows no bounds.
+    pub fn omit_bounds(&self) {
+        self.shared.state.lock().omits_bounds = true;
     }
 
     /// Simulates a copy that has fallen behind.
@@ -852,8 +852,12 @@ impl Disk for MemoryDisk {
         self.shared.state.lock().has_older_copy
     }
 
+    fn stores_bounds(&self) -> bool {
+        !self.shared.state.lock().omits_bounds
+    }
+
     fn level(&self) -> Level {
-        self.shared.state.lock().level.unwrap_or(Level::OWN)
+        Level::OWN
     }
 
     fn newest_epoch(&self) -> Epoch {

@@ -286,7 +286,7 @@ impl FileSystem {
         files.has_task.then_some(files.rounds_begun + 1)
     }
 
-    /// The opens of programs. An older daemon would never close the kept files.
+    /// The opens of programs. The next daemon would never close the kept files.
     pub(super) fn opens_without_kept(&self) -> Opens {
         let files = self.kept_files.files.lock();
         let mut opens = self.opens.lock().clone();

@@ -98,7 +98,7 @@ impl FileSystem {
         source: Source<'_>,
         inode: Option<&Inode>,
     ) -> Result<u32> {
-        // For rc.4: it would neither obey these flags nor clear them.
+        // Window rc.4: it would neither obey these flags nor clear them.
         if self.disk().level() < Level::GUARDS {
             return Ok(0);
         }

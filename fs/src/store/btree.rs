@@ -34,7 +34,6 @@ use super::inode::Ino;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
-use cluster::config::Level;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{After, Disk, Kind, ObjectId, Tag, Write, WriteId};
 use std::ops::Range;
@@ -705,7 +704,7 @@ fn write_node(
             // A torn node stays torn until the repair has put all its keys back.
             let torn_at = step.torn_at.filter(|_| tx.disk().awaits_repair());
             let high = lower_end(step.high, torn_at);
-            let high = high.filter(|_| host.has_bounds() && tx.disk().level() >= Level::BOUNDS);
+            let high = high.filter(|_| host.has_bounds() && tx.disk().stores_bounds());
             let bytes = encode_block(&step.node, block, host, step.low, high);
             tx.write(host.object(), block, bytes, tag, after)
         }

@@ -309,6 +309,10 @@ impl Disk for CutOff {
         self.disk.refuses_torn_trees()
     }
 
+    fn stores_bounds(&self) -> bool {
+        self.disk.stores_bounds()
+    }
+
     fn level(&self) -> Level {
         self.disk.level()
     }

@@ -330,8 +330,6 @@ pub struct WriteBack {
     swept: VersionId,
     /// Mirrors that cannot be written to now.
     away: VecSet<MirrorId>,
-    /// Whether the disks let fresh data bypass the log in a group with structures.
-    can_mix: bool,
     /// Whether the file system has an outdated copy that could take over.
     has_older_copy: bool,
     /// A file that has got fresh data for a slow disk since the last burst.

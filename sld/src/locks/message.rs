@@ -109,8 +109,7 @@ pub struct Chase {
     pub victim: (LockOwner, u64),
 }
 
-/// The right of one node to decide about all locks of a target by itself. It needs
-/// `Level::SHORTCUTS`.
+/// The right of one node to decide about all locks of a target by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Loan {
     /// The loan ends with this epoch.

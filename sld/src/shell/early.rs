@@ -28,7 +28,7 @@ use crate::blocks::search::Goal;
 use crate::calls::{self, Cause, waiting_for};
 use crate::planted::Bug;
 use bytes::Bytes;
-use cluster::config::{Level, SnapshotPoint};
+use cluster::config::SnapshotPoint;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
 use mirror::{BlockWrite, MirrorError, Origin, Tag, Version, WriteGroup};
 use std::sync::Arc;
@@ -208,10 +208,6 @@ impl PulsarDisk {
         data: Bytes,
     ) -> Option<Box<dyn EarlyData>> {
         let shared = &self.shared;
-        // The collector of an older node does not take the token.
-        if shared.config().level < Level::SHARING {
-            return None;
-        }
         if shared.has_older_copy() || shared.node.cluster.now() < shared.state.lock().early_from {
             return None;
         }

@@ -517,6 +517,10 @@ impl Disk for PulsarDisk {
         self.shared.has_older_copy()
     }
 
+    fn stores_bounds(&self) -> bool {
+        self.shared.node.options.stores_bounds
+    }
+
     fn level(&self) -> Level {
         self.shared.config().level
     }

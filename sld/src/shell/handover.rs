@@ -187,7 +187,7 @@ impl DiskShared {
     fn give_up_object(&self, token: Revoked, holder: &mut Holder, out: &mut Out) {
         let object = token.object;
         let mut state = self.state.lock();
-        let carried = if holder.passes_on(object) {
+        let carried = if holder.is_wanted(object) {
             state.to_carry(object, holder.written_blocks(object))
         } else {
             Vec::new()

@@ -19,7 +19,6 @@ use crate::locks::{
 };
 use crate::planted::{Bug, Planted};
 use crate::tokens::message::Membership;
-use cluster::config::Level;
 use cluster::{
     BoxFuture, Channel, Cluster, Epoch, Incarnation, Instant, Layer, Message, NodeId, Peer,
     Receiver, Transport, VecMap,
@@ -880,9 +879,9 @@ impl Node {
         let has_lease = self.cluster.lease_valid();
         let view = self.cluster.view();
         let view = view.borrow();
-        state.client.set_may_borrow(
-            has_lease && view.epoch() == state.epoch && view.config.level >= Level::SHORTCUTS,
-        );
+        state
+            .client
+            .set_may_borrow(has_lease && view.epoch() == state.epoch);
     }
 
     fn send(&self, to: NodeId, message: &LockMessage) {

@@ -71,6 +71,9 @@ pub struct Options {
     /// it rotates. That suits virtual machines, where most disks make that claim. Elsewhere such a
     /// disk is more likely an HDD behind the write cache of a RAID controller.
     pub doubts_rotation: bool,
+    /// Whether the nodes of trees may store their bounds. Only an offline repair turns this off, if
+    /// a release that knows no bounds may start the cluster again.
+    pub stores_bounds: bool,
     #[doc(hidden)]
     pub planted: Planted,
 }
@@ -86,6 +89,7 @@ impl Default for Options {
             read_ahead_blocks: 16_384,
             time_slices: SliceTimes::default(),
             patience: Duration::from_millis(100),
+            stores_bounds: true,
             doubts_rotation: false,
             planted: Planted::default(),
         }

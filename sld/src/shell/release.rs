@@ -32,7 +32,8 @@ const RETRY: Duration = Duration::from_millis(500);
 pub struct Promise {
     /// The file system that owns the mirrors.
     pub fs: FsId,
-    /// The revision for which the promise holds. Daemons of version 0.2.0 know it as the epoch.
+    /// The revision for which the promise holds.
+    // Window rc.4: it knows this field as the epoch.
     #[serde(rename = "epoch")]
     pub revision: Revision,
     /// The mirrors that may go back to the pool.
@@ -77,10 +78,8 @@ impl PulsarDisk {
         let shared = &self.shared;
         let revision = promise.revision;
         let view = shared.node.cluster.view().borrow().clone();
-        let is_ready = view.member
-            && view.config.revision() == revision
-            && view.recovered >= Layer::Sld
-            && view.config.can_shrink();
+        let is_ready =
+            view.member && view.config.revision() == revision && view.recovered >= Layer::Sld;
         let mut state = shared.state.lock();
         let is_first = !state.allocator.is_withholding();
 
@@ -132,7 +131,6 @@ impl PulsarDisk {
 
             if !(view.member
                 && view.recovered == Layer::Fs
-                && config.can_shrink()
                 && config.nodes.values().all(|node| node.up))
             {
                 return Err(ReleaseError::NotReady);

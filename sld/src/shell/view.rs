@@ -3,7 +3,7 @@
 use super::disk::DiskShared;
 use crate::blocks::allocator::{Disks, Peers};
 use crate::blocks::search::Search;
-use cluster::config::{Level, MemberState, Part, Purpose};
+use cluster::config::{MemberState, Part, Purpose};
 use cluster::{Config, DiskId, FsId, MirrorId, VecMap, VecSet};
 use std::sync::Arc;
 
@@ -207,7 +207,6 @@ impl DiskShared {
         let mut state = self.state.lock();
         state.known_mirrors.extend(mirrors);
         state.wb.set_away(away.clone());
-        state.wb.set_can_mix(config.level >= Level::SHORTCUTS);
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_peers(peers);
         state.allocator.set_striped_disks(striped);

@@ -38,7 +38,6 @@ pub use time_slice::SliceTimes;
 use crate::api::{Extent, Mode, NodeSet, ObjectId};
 use crate::tokens::changes::{Missed, Written};
 use crate::tokens::message::{Asserted, History, Membership, Msg, Structures, region_of};
-use cluster::config::Level;
 use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
@@ -226,7 +225,6 @@ impl Entry {
         &mut self,
         now: Instant,
         times: SliceTimes,
-        hears_of_readers: bool,
         is_kept: bool,
     ) -> Option<Instant> {
         let keep = self.revoke?;
@@ -235,7 +233,7 @@ impl Entry {
             .queue
             .front()
             .is_some_and(|(_, mode)| self.held < Some(*mode));
-        let has_reader = self.has_reader || keep.is_some() || !hears_of_readers;
+        let has_reader = self.has_reader || keep.is_some();
         let is_among_writers = self.has_writers_time_slice() && !has_reader;
         let time_slice = self.time_slice.as_mut()?;
         let end = time_slice.end(
@@ -366,7 +364,6 @@ pub struct Holder {
     now: Instant,
     time_slices: SliceTimes,
     waits: Waits,
-    level: Level,
     /// The last message, if it was `Carried`: its object, number and blocks.
     carried: Option<((ObjectId, u64), Structures)>,
     /// The last `Msg::Missed`, with the object and the number of its grant.
@@ -409,7 +406,6 @@ impl Holder {
             now: Instant::default(),
             time_slices: SliceTimes::NONE,
             waits: Waits::default(),
-            level: Level::FIRST,
             carried: None,
             missed: None,
             written: Written::default(),
@@ -423,11 +419,6 @@ impl Holder {
         self.time_slices = times;
     }
 
-    /// Sets the level whose messages all nodes understand.
-    pub(super) fn set_level(&mut self, level: Level) {
-        self.level = level;
-    }
-
     /// Advances the holder's time.
     pub(super) fn pass_time(&mut self, now: Instant) {
         self.now = self.now.max(now);
@@ -438,11 +429,6 @@ impl Holder {
         self.objects
             .get(&object)
             .is_some_and(|e| e.is_wanted && e.revoke.is_some())
-    }
-
-    /// Whether a token that the shell gives up goes to another node, which can use its inode.
-    pub fn passes_on(&self, object: ObjectId) -> bool {
-        self.level >= Level::SHORTCUTS && self.is_wanted(object)
     }
 
     /// How often masters have revoked tokens that this node had prefetched.
@@ -465,8 +451,7 @@ impl Holder {
         self.written.add(object, blocks, is_free);
     }
 
-    /// The blocks that this node has written or freed under its grant, as far as it knows. It knows
-    /// none below `Level::SHARING`.
+    /// The blocks that this node has written or freed under its grant, as far as it knows.
     pub fn written_blocks(&self, object: ObjectId) -> &[Extent] {
         self.written.of(object)
     }
@@ -918,7 +903,7 @@ impl Holder {
             .take()
             .filter(|(of, _)| *of == (object, seq))
             .map(|(_, missed)| missed);
-        if self.level < Level::SHARING || !matches!(object, ObjectId::Inode(_)) {
+        if !matches!(object, ObjectId::Inode(_)) {
             return;
         }
 
@@ -968,9 +953,7 @@ impl Holder {
                 self.poll(object, out);
             }
             _ => {
-                if self.level >= Level::SHARING {
-                    out.events.push(Event::Disclaimed { object });
-                }
+                out.events.push(Event::Disclaimed { object });
                 self.send_release(object, seq, None, Vec::new(), out);
             }
         }
@@ -1037,7 +1020,7 @@ impl Holder {
             let held = e.held;
             let untold = e.untold;
             let is_wanted = e.is_wanted;
-            asleep = (is_wanted && held.is_none() && self.level >= Level::SHARING).then_some(seq);
+            asleep = (is_wanted && held.is_none()).then_some(seq);
 
             // The list of changes goes first, so the master has it for the next grant.
             let changes = self.written.end(object);
@@ -1163,9 +1146,8 @@ impl Holder {
             return;
         };
 
-        let is_sharing = self.level >= Level::SHARING;
         let is_kept = e.has_writers_time_slice() && e.revoke.is_some() && self.waits.keeps(object);
-        if let Some(until) = e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept) {
+        if let Some(until) = e.advance_time_slice(self.now, self.time_slices, is_kept) {
             out.events.push(Event::TimeSlice { object, until });
         }
 
@@ -1244,7 +1226,7 @@ impl Holder {
         entry.ahead = None;
 
         let request = match mode {
-            Mode::Shared if is_prefetch && self.level >= Level::SHARING => Msg::Prefetch { object },
+            Mode::Shared if is_prefetch => Msg::Prefetch { object },
             _ => Msg::Request {
                 object,
                 mode,

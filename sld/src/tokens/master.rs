@@ -5,8 +5,7 @@
 //! - At most one node holds an object exclusively, and then no other node holds it at all.
 //! - Requests for an object are granted in arrival order. If a request needs other nodes to give up
 //!   the token, each of them is asked once per request.
-//! - From `Level::SHARING` on, an exclusive holder learns that a reader waits, wherever that one is
-//!   in the queue.
+//! - An exclusive holder learns that a reader waits, wherever that one is in the queue.
 //! - Nothing is granted before the mirrors have recovered. An object that moved to this node in
 //!   this epoch is granted only after every member has asserted what it holds.
 //! - A node that holds an object exclusively learns whether another node has it open. The grant
@@ -521,11 +520,7 @@ impl Master {
             && held.seq == seq
         {
             let was_revoked = std::mem::take(&mut held.revoking);
-            if was_revoked
-                && keep.is_none()
-                && self.level >= Level::SHARING
-                && matches!(object, ObjectId::Inode(_))
-            {
+            if was_revoked && keep.is_none() && matches!(object, ObjectId::Inode(_)) {
                 self.sleepers.released(object, from, seq);
             }
 
@@ -661,7 +656,7 @@ impl Master {
     fn revoke_for(&mut self, object: ObjectId, request: Waiting, out: &mut Sends) {
         let entry = self.objects.entry(object).or_default();
         let keep = (request.mode == Mode::Shared).then_some(Mode::Shared);
-        let has_reader = self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
+        let has_reader = entry.queue().any(Waiting::is_reader);
         for (node, held) in &mut entry.holders.0 {
             if !request.conflicts_with(*node, held) {
                 continue;

@@ -150,8 +150,8 @@ pub enum Msg {
     /// open. Where that concerns the receiver, `Opened` was sent before.
     OpensKnown,
     /// Holder to master before a `Release`, and master to holder before the `Grant` that follows:
-    /// the inode's newest durable version. It saves the new holder a read. It needs
-    /// `Level::SHORTCUTS`, and holds only for the next message.
+    /// the inode's newest durable version. It saves the new holder a read. It
+    /// holds only for the next message.
     Carried {
         /// The object of the next message.
         object: ObjectId,
@@ -163,7 +163,7 @@ pub enum Msg {
         inode: Packed,
     },
     /// Holder to master: requests a shared token for which no operation waits yet. The other
-    /// holders keep theirs shared. It needs `Level::SHARING`, like all later variants.
+    /// holders keep theirs shared.
     Prefetch {
         /// The inode whose token the node wants.
         object: ObjectId,
@@ -233,7 +233,7 @@ pub enum Msg {
 pub type Structures = Vec<(BlockNo, Packed)>;
 
 impl Msg {
-    /// The message that carries some structures. An inode alone needs no `Level::SHARING`.
+    /// The message that carries some structures. An inode alone has a shorter one.
     pub(super) fn carrying(
         object: ObjectId,
         seq: u64,

@@ -106,7 +106,6 @@ impl Tokens {
         let membership = Membership::of(&view.config);
         let mine = membership.up.get(&self.me).copied();
         self.holder.pass_time(now);
-        self.holder.set_level(view.config.level);
         self.master.set_level(view.config.level);
         if !view.member || mine.is_none() {
             if self.member {

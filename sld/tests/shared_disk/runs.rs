@@ -134,33 +134,30 @@ fn megabyte() -> Write {
 
 #[test]
 fn a_run_joins_its_inode() {
-    for (can_mix, sizes) in [(false, vec![1, 1]), (true, vec![2])] {
-        let mut wb = WriteBack::default();
-        wb.set_can_mix(can_mix);
-        let after = vec![After::DataOf(ObjectId::Inode(1))];
-        let inode = Write {
-            class: WriteClass::Metadata,
-            after,
-            ..write(0, 1, Content::Data(ZEROS), 1)
-        };
+    let mut wb = WriteBack::default();
+    let after = vec![After::DataOf(ObjectId::Inode(1))];
+    let inode = Write {
+        class: WriteClass::Metadata,
+        after,
+        ..write(0, 1, Content::Data(ZEROS), 1)
+    };
 
-        wb.commit(
-            Instant(1),
-            Operation {
-                writes: vec![megabyte(), inode],
-                ..Operation::new()
-            },
-            |_| true,
-        );
+    wb.commit(
+        Instant(1),
+        Operation {
+            writes: vec![megabyte(), inode],
+            ..Operation::new()
+        },
+        |_| true,
+    );
 
-        wb.flush(&[FlushTarget::All]);
-        let groups = wb.pump();
-        assert_eq!(
-            Vec::from_iter(groups.iter().map(|submitted| submitted.group.writes.len())),
-            sizes
-        );
-        assert!(groups[0].group.fresh_data);
-    }
+    wb.flush(&[FlushTarget::All]);
+    let groups = wb.pump();
+    assert_eq!(
+        Vec::from_iter(groups.iter().map(|submitted| submitted.group.writes.len())),
+        [2]
+    );
+    assert!(groups[0].group.fresh_data);
 }
 
 #[test]
@@ -220,7 +217,6 @@ fn overlapping_writes_reach_the_disk_in_order() {
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
         let mut wb = WriteBack::default();
-        wb.set_can_mix(seed % 2 == 0);
         let mut wanted = BTreeMap::new();
         let mut disk = BTreeMap::new();
         let mut tickets = VecDeque::new();

@@ -3,7 +3,6 @@
 
 use crate::world::{REGION, World, create, inode, number, one, page, write};
 use cluster::BlockNo;
-use cluster::config::Level;
 use mirror::{Kind, Tag};
 use sld::tokens::message::Membership;
 use sld::{Content, Disk, FlushTarget, Mode, Operation, PulsarDisk, Use, Write};
@@ -204,19 +203,6 @@ async fn distrust_reaches_sleeping_blocks() {
     let (world, file) = after_a_change().await;
     world.disk(2).distrust(inode(file.0[0]));
     assert_eq!(file.read(&world.disk(1)).await, (1, 7));
-}
-
-/// The second node gets its token before the cluster has the level, and so notes no changes.
-#[tokio::test(start_paused = true)]
-async fn changes_below_the_level_count() {
-    let world = World::at(Level::HOLDS, 3, 4 * REGION, 1, sld::Options::default()).await;
-    let file = File::new(&world.disk(1)).await;
-    file.change(&world.disk(2), 1, 1).await;
-    world.group.change(|config| config.level = Level::SHARING);
-    world.recovered().await;
-    assert_eq!(file.read(&world.disk(1)).await, (1, 7));
-    file.change(&world.disk(2), 1, 2).await;
-    assert_eq!(file.read(&world.disk(1)).await, (2, 1));
 }
 
 /// The block of a freed inode becomes a new one, without any message.

@@ -11,7 +11,6 @@
 //!
 //! At the end, every operation that waited was served.
 
-use cluster::config::Level;
 use cluster::testing::{Rng, test_config};
 use cluster::{
     BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, VecMap, View,
@@ -104,11 +103,6 @@ impl World {
     fn new(seed: u64, count: u32) -> World {
         let mut config = test_config(count, 1, REGIONS * mirror::REGION_BLOCKS);
         config.epoch = Epoch(1);
-        config.level = if seed.is_multiple_of(5) {
-            Level::SNAPSHOTS
-        } else {
-            Level::OWN
-        };
 
         let mut w = World {
             rng: Rng::new(seed),

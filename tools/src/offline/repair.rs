@@ -140,6 +140,15 @@ pub(super) struct WritableDisks {
     mirror: Arc<Mirror>,
 }
 
+/// A cluster that has not finished its upgrade may go back to its release, so the repair writes
+/// nothing that this would misread. Any other cluster must keep the bounds of its trees.
+fn sld_options(stopped: &Config) -> sld::Options {
+    sld::Options {
+        stores_bounds: stopped.level >= cluster::config::Level::BOUNDS,
+        ..sld::Options::default()
+    }
+}
+
 impl WritableDisks {
     /// Opens the disks. After an error, the file system is unchanged.
     pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<WritableDisks> {
@@ -241,10 +250,11 @@ impl WritableDisks {
     ) -> Result<TaskReport, fs::FsError> {
         let progress: Progress<'_> = &mut |text, done, total| bar.show(text, done, total);
         let mut most = 0;
+        let config = self.cluster.view().borrow().config.clone();
         let sld = Sld::start(
             self.cluster.clone(),
             self.mirror.mirrors(),
-            sld::Options::default(),
+            sld_options(&config),
         );
 
         while tokio::time::timeout(TELL_EVERY, self.cluster.in_sync())

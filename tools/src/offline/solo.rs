@@ -5,8 +5,8 @@
 //! - It stays in the stopped cluster's last epoch, and stores no configuration. To the real
 //!   cluster, its writes look like those of a node that died in that epoch.
 //! - Anything that would need a new epoch ends it.
-//! - It keeps the stopped cluster's feature level, so the layers write and check what they do in
-//!   that cluster. `MirrorOptions::is_offline` keeps them from changing the disks' labels.
+//! - It keeps the stopped cluster's feature level, however old. `MirrorOptions::is_offline` and
+//!   `sld::Options::stores_bounds` keep the layers from writing what its release would refuse.
 
 use cluster::config::{Applied, Command, Config, DiskHealth, MemberState, NodeInfo};
 use cluster::shell::clock::{BootClock, Clock};

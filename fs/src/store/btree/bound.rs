@@ -4,9 +4,9 @@
 //! valid, but the keys of the other half look like holes or missing names. The bound shows that:
 //! such a *torn* node ends before the range that its parent gives it.
 //!
-//! An older program would keep the bound of a node that takes over a range, and that node would
-//! look torn. So nodes get bounds only once the cluster has no such program, and older nodes have
-//! none.
+//! Nodes that earlier releases have written have no bound. Such a release would keep the bound of a
+//! node that takes over a range, and that node would look torn. So an offline repair of its disks
+//! stores none ([`sld::Disk::stores_bounds`]).
 //!
 //! Excludes: who refuses a torn node ([`sld::Disk::refuses_torn_trees`]).
 

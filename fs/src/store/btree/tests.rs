@@ -68,12 +68,14 @@ async fn check(disk: &MemoryDisk, inode: &Inode, model: &BTreeMap<u64, Vec<u8>>)
     );
 }
 
-/// An older program would leave a bound behind when it widens the node's range.
+/// An earlier release would leave a bound behind when it widens the node's range.
 #[tokio::test]
-async fn mixed_clusters_store_no_bounds() {
-    for level in [Level::REVERTS, Level::BOUNDS] {
+async fn only_old_clusters_get_no_bounds() {
+    for stores_bounds in [false, true] {
         let disk = MemoryDisk::new(&[4096]);
-        disk.set_level(level);
+        if !stores_bounds {
+            disk.omit_bounds();
+        }
         let mut inode = new_inode(&disk, 0o040_755).await;
         let mut tx = Transaction::new(&disk);
         for key in 0..10 {
@@ -84,7 +86,7 @@ async fn mixed_clusters_store_no_bounds() {
 
         let first = leaf(Source::disk(&disk), &inode, 0).await.unwrap();
         let (_, bytes) = &disk.image()[&first.block];
-        let expected = (level == Level::BOUNDS).then(|| first.high.unwrap());
+        let expected = stores_bounds.then(|| first.high.unwrap());
         assert_eq!(bound::of(bytes, &first.node), expected);
     }
 }

@@ -19,11 +19,6 @@ struct Fresh {
 }
 
 impl WriteBack {
-    /// Sets whether the disks let fresh data bypass the log in a group with structures.
-    pub fn set_can_mix(&mut self, can_mix: bool) {
-        self.can_mix = can_mix;
-    }
-
     /// Sets whether the file system has an outdated copy that could take over. The answer must be
     /// at least as new as the last group that has become durable.
     pub fn set_has_older_copy(&mut self, has_older_copy: bool) {
@@ -96,9 +91,8 @@ impl WriteBack {
             _ => self.only_run(v.extent()).is_some(),
         };
         fresh.blocks == 0
-            || (self.can_mix || fresh.blocks <= FRESH_LOGGED)
-                && fresh.blocks + self.all_of(others).map(Version::weight).sum::<usize>()
-                    <= WriteGroup::BLOCKS_MAX
+            || fresh.blocks + self.all_of(others).map(Version::weight).sum::<usize>()
+                <= WriteGroup::BLOCKS_MAX
                 && self.all_of(&fresh.ids).all(is_only)
     }
 

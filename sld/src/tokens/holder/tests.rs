@@ -192,7 +192,6 @@ fn after_first_use(mode: Mode) -> Holder {
     holder.epoch(&membership, &history, &mut out);
     holder.reassert(&mut out);
     holder.enable_time_slices(SliceTimes::default());
-    holder.set_level(Level::SHARING);
     holder.wait(FILE, mode, &mut out);
     holder.receive(
         MASTER,

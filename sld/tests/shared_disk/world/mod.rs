@@ -5,7 +5,7 @@
 pub(crate) mod fake;
 
 use bytes::Bytes;
-use cluster::config::{Applied, Command, Level, MemberState};
+use cluster::config::{Applied, Command, MemberState};
 use cluster::testing::{FixedCluster, FixedGroup, SimNet, test_config};
 use cluster::{BLOCK_SIZE, BlockNo, Cluster, Config, FsId, Layer, NodeId};
 use fake::{FakeMirrors, FakeStore};
@@ -92,24 +92,8 @@ impl World {
     }
 
     pub(crate) async fn with(count: u32, blocks: u32, seed: u64, options: Options) -> World {
-        Self::at(Level::OWN, count, blocks, seed, options).await
-    }
-
-    pub(crate) async fn at(
-        level: Level,
-        count: u32,
-        blocks: u32,
-        seed: u64,
-        options: Options,
-    ) -> World {
         let net = SimNet::new(seed);
-        let group = FixedGroup::new(
-            &net,
-            Config {
-                level,
-                ..test_config(count, 2.min(count), blocks)
-            },
-        );
+        let group = FixedGroup::new(&net, test_config(count, 2.min(count), blocks));
         group.set_auto(&[Layer::Mirror, Layer::Fs]);
 
         let store = FakeStore::new(count, blocks, seed, 2000);
