@@ -147,8 +147,7 @@ pub struct WriteGroup {
     /// The writes. No block occurs twice.
     pub writes: Vec<BlockWrite>,
     /// The group holds much file data that nothing durable refers to yet. That data may bypass the
-    /// log where its blocks have no contents. Below `Level::SHORTCUTS`, such a group must hold no
-    /// structures.
+    /// log where its blocks have no contents.
     pub fresh_data: bool,
 }
 

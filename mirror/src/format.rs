@@ -26,6 +26,7 @@
 pub(crate) mod bitmap;
 pub(crate) mod digests;
 pub mod halves;
+pub(crate) mod legacy;
 pub(crate) mod log;
 pub(crate) mod log_note;
 pub(crate) mod salt;
@@ -35,13 +36,14 @@ pub(crate) mod summary;
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
 use crate::format::halves::Half;
+use crate::format::legacy::{DATA_BLOCKS_MAX_2, Zones};
 use crate::format::log_note::LOG_NOTE_BYTES;
 pub use crate::format::log_note::LogNote;
 pub use crate::format::salt::Salt;
 use crate::format::scrub::{RECORD_BYTES, ScrubRecord};
 use crate::format::segments::GROWTH_BYTES;
 pub use crate::format::segments::Growth;
-pub use crate::format::summary::{Seal, Stored, Zones};
+pub use crate::format::summary::{Seal, Stored};
 use crate::repairs::positions::{POSITIONS_BYTES, TIMELINE_BYTES};
 pub use crate::repairs::positions::{Positions, Timeline};
 use bytes::Bytes;
@@ -72,15 +74,14 @@ pub const FEATURE_GROWN: u64 = 32;
 pub const FEATURE_HALF: u64 = 64;
 /// A feature: snapshots can have a scope. An older program would take them for whole ones.
 pub const FEATURE_SCOPES: u64 = 128;
+/// The features that a disk must have before it takes a member's writes. A disk of an earlier
+/// release gets them once its node is a member, because that release may refuse it from then on.
+pub const FEATURES_OF_MEMBERS: u64 =
+    FEATURE_ONE_FLUSH | FEATURE_SNAPSHOTS | FEATURE_POSITIONS | FEATURE_SCOPES;
 /// Known feature bits. Each stands for something on the disk that an older program of the same
 /// format version would not understand. A program refuses a disk with an unknown bit.
-pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH
-    | FEATURE_SNAPSHOTS
-    | FEATURE_POSITIONS
-    | FEATURE_SUMMARY
-    | FEATURE_SALT
-    | FEATURE_GROWN
-    | FEATURE_SCOPES;
+pub const FEATURES_KNOWN: u64 =
+    FEATURES_OF_MEMBERS | FEATURE_SUMMARY | FEATURE_SALT | FEATURE_GROWN;
 /// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
 /// Minimum size of the log: 16 MiB, so that a few of the largest records fit.
@@ -100,8 +101,6 @@ pub const DISK_BLOCKS_MIN: u64 = LOG_START + LOG_BLOCKS_MIN + 1024;
 const ZERO_BLOCKS: usize = 256;
 /// Maximum number of data blocks: 512 TiB.
 pub(crate) const DATA_BLOCKS_MAX: u64 = 1 << 37;
-/// The same limit on disks that were made in formats 1 and 2: 16 TiB.
-const DATA_BLOCKS_MAX_2: u64 = u32::MAX as u64 - 1;
 
 /// The number of a block in the data area of a disk.
 pub type Addr = u64;
@@ -624,7 +623,7 @@ pub fn format_disk(
         let label = Label {
             cluster,
             uuid,
-            features: FEATURE_SALT,
+            features: FEATURES_OF_MEMBERS | FEATURE_SUMMARY | FEATURE_SALT,
             generation: 1,
             geometry,
             salt,
@@ -640,43 +639,13 @@ pub fn format_disk(
             timeline: Timeline::default(),
             heard: Positions::default(),
             log_note: LogNote::default(),
-            summary: Stored::Zones(Zones::empty()),
+            summary: Stored::Table(Seal::empty(&geometry)),
             scrub: ScrubRecord::default(),
         };
 
         device.write(0, vec![label.encode(); 2]).await?;
         device.flush().await?;
         Ok(label)
-    })
-}
-
-/// Clears the tag table of a disk that was just formatted, so that programs below level 12 can use
-/// the disk. Tells `progress` the cleared and the total blocks.
-///
-/// # Errors
-/// Those of [`read_label`].
-pub fn remove_salt<'a>(
-    device: &'a dyn BlockDevice,
-    progress: &'a (dyn Fn(u64, u64) + Sync),
-) -> BoxFuture<'a, Result<(), OpenError>> {
-    Box::pin(async move {
-        let mut label = read_label(device).await?;
-        let table = label.geometry.tags_start..label.geometry.data_start;
-        for (at, part) in zeros(table.clone()) {
-            // A sparse file must stay sparse.
-            let count = part.len() / BLOCK_SIZE;
-            if !device.zero_quickly(at, count as u64).await && device.read(at, count).await? != part
-            {
-                device.write(at, vec![part]).await?;
-            }
-            progress(at + count as u64 - table.start, table.end - table.start);
-        }
-        device.flush().await?;
-
-        label.features &= !FEATURE_SALT;
-        label.salt = Salt::NONE;
-        device.write_and_flush(0, vec![label.encode(); 2]).await?;
-        Ok(())
     })
 }
 
@@ -762,22 +731,6 @@ pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenE
         }
         Ok(label)
     })
-}
-
-/// Rewrites labels of older formats, so that older programs refuse the disk before it gets anything
-/// that they would misread. After an interruption, the next call finishes the work.
-pub(crate) async fn upgrade_labels(device: &dyn BlockDevice, label: &Label) -> io::Result<()> {
-    // The older copy goes first, so that a torn write never destroys the only current label.
-    for at in [(label.generation + 1) % 2, label.generation % 2] {
-        let is_current = device
-            .read(at, 1)
-            .await
-            .map(|block| get_u32(&block, 8) == FORMAT_VERSION);
-        if matches!(is_current, Ok(false)) {
-            device.write_and_flush(at, vec![label.encode()]).await?;
-        }
-    }
-    Ok(())
 }
 
 impl Kind {
@@ -974,7 +927,7 @@ mod tests {
             timeline: Timeline::default(),
             heard: Positions::default(),
             log_note: LogNote::default(),
-            summary: Stored::Zones(Zones::empty()),
+            summary: Stored::Zones(Zones::unknown()),
             scrub: ScrubRecord::default(),
         }
     }
@@ -1092,7 +1045,7 @@ mod tests {
         for first in 1..=FORMAT_VERSION {
             disk.poke(0, in_format(first));
             disk.poke(1, in_format(2));
-            upgrade_labels(&disk, &read_label(&disk).await.unwrap())
+            legacy::upgrade_labels(&disk, &read_label(&disk).await.unwrap())
                 .await
                 .unwrap();
             assert!(
@@ -1115,7 +1068,7 @@ mod tests {
             Geometry::with_log(5 << 30, LOG_START, LOG_BLOCKS_MAX, DATA_BLOCKS_MAX_2).unwrap();
         let old = Label {
             geometry,
-            summary: Stored::Zones(Zones::empty()),
+            summary: Stored::Zones(Zones::unknown()),
             scrub: ScrubRecord::default(),
             ..label()
         };

@@ -1,7 +1,7 @@
 //! Messages between clients and disk servers (`Channel::Mirror`). Heads are encoded with
 //! `postcard`. Contents of blocks travel as parts of the message, in the order of the slots that
 //! have contents. A part has one block or several. The positions that the sender has heard of
-//! follow the head, where older programs ignore them.
+//! follow the head.
 //!
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses
 //! either.
@@ -148,12 +148,6 @@ pub(crate) struct WriteHead {
     pub slots: Vec<Slot>,
 }
 
-/// Decodes a field at the end of a message, which older versions leave out.
-#[expect(clippy::unnecessary_wraps, reason = "serde sets the signature")]
-fn if_present<'de, D: serde::Deserializer<'de>>(rest: D) -> Result<Option<u64>, D::Error> {
-    Ok(Option::deserialize(rest).unwrap_or_default())
-}
-
 /// A request to the server of one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -214,58 +208,50 @@ pub(crate) enum Request {
         /// The sender's clock.
         clock: u64,
     },
-    /// Asks how busy the node is. It concerns no disk. Reply: `Activity`.
+    /// No node sends this. It keeps the numbers of the later variants.
     Activity,
     /// Asks for the first block from `first` on whose region is in use, or the size of the mirror.
     /// Reply: `Index`.
     SkipEmpty { mirror: MirrorId, first: u32 },
-    /// Compares claims with the tags. Only a cluster with the safeguards knows it. Reply: `Owners`.
+    /// Compares claims with the tags. Reply: `Owners`.
     Owners {
         mirror: MirrorId,
         claims: Vec<Ownership>,
     },
     /// Waits until the node knows a mirror, its disks carry that configuration, and their labels
-    /// name their newest mirrors up to that one. Only a cluster with revisions knows it. Reply:
-    /// `Written`.
+    /// name their newest mirrors up to that one. Reply: `Written`.
     ///
     /// With a `Cluster::position`, the node first applies its log that far. Reply: `Index`, with
-    /// the number of those disks. Version 0.2.0 sends no position, and ignores it.
-    Knows(
-        MirrorId,
-        #[serde(deserialize_with = "if_present")] Option<u64>,
-    ),
-    /// Asks whether the disk's storage has space. Only a cluster with revisions knows it. Reply:
-    /// `Written` or `Refused`.
+    /// the number of those disks.
+    Knows(MirrorId, Option<u64>),
+    /// Asks whether the disk's storage has space. Reply: `Written` or `Refused`.
     HasSpace,
-    /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`.
-    /// Reply: `Counts`.
+    /// Counts the free blocks of copies on any disks of the node. Reply: `Counts`.
     CountFree(Vec<(MirrorId, DiskId)>),
-    /// List the tracked blocks from `first` on whose counters are above this one. It needs
-    /// `Level::SNAPSHOTS`.
+    /// Lists the tracked blocks from `first` on whose counters are above this one.
     Newer {
         mirror: MirrorId,
         first: u32,
         counter: u64,
     },
-    /// Asks how far the node's disks have got, and what it has heard of the others. It needs
-    /// `Level::MACHINES`. Reply: `Positions`.
+    /// Asks how far the node's disks have got, and what it has heard of the others. Reply:
+    /// `Positions`.
     Positions,
-    /// Asks the disk's summary about `count` regions. It needs `Level::MACHINES`. Reply:
-    /// `Fingerprints`.
+    /// Asks the disk's summary about `count` regions. Reply: `Fingerprints`.
     Fingerprints {
         mirror: MirrorId,
         region: u32,
         count: u32,
     },
-    /// Like `Knows`, but only the disks of the class `ssd` count. It needs `Level::MACHINES`.
+    /// Like `Knows`, but only the disks of the class `ssd` count.
     KnowsOnFlash(MirrorId, Option<u64>),
-    /// Reads blocks that were [`FoundBlock::Unread`] one by one, because no other copy has them. It
-    /// needs `Level::SECTORS`. Reply: `Blocks`, which says which versions are uncertain.
+    /// Reads blocks that were [`FoundBlock::Unread`] one by one, because no other copy has them.
+    /// Reply: `Blocks`, which says which versions are uncertain.
     Reread { mirror: MirrorId, blocks: Vec<u32> },
-    /// Reads the older versions that lost blocks keep. It needs `Level::SECTORS`. Reply: `Blocks`,
-    /// in which all other blocks are damaged.
+    /// Reads the older versions that lost blocks keep. Reply: `Blocks`, in which all other blocks
+    /// are damaged.
     ReadOlder { mirror: MirrorId, blocks: Vec<u32> },
-    /// Checks a region on the disk itself. It needs `Level::SECTORS`. Reply: `Inspected`.
+    /// Checks a region on the disk itself. Reply: `Inspected`.
     Inspect {
         mirror: MirrorId,
         region: u32,
@@ -304,7 +290,7 @@ pub(crate) enum FoundBlock {
     /// The tag is damaged, or the contents are lost or cannot be read.
     Damaged(Damage),
     /// The disk has failed or stalled near this block, and has not tried the block alone. Another
-    /// copy is quicker. Servers give this answer from `Level::SECTORS` on.
+    /// copy is quicker.
     Unread(Damage),
 }
 
@@ -363,28 +349,19 @@ pub(crate) enum TagState {
 }
 
 impl Change {
-    /// The checksum that stands for damage. Version 1.0.0-rc.3 compares it with that of its own
-    /// tag, so it must differ from the zeros of a blank one.
-    const DAMAGED: Checksum = [0xff; 16];
-
     /// Describes an entry of the tag table. `None` stands for a damaged one.
     pub(crate) fn of(index: u32, entry: Option<TagEntry>) -> Change {
         let intact = entry.filter(|entry| !entry.lost);
         Change {
             index,
             version: intact.map_or(Version(0), |entry| entry.version),
-            checksum: intact.map_or(Change::DAMAGED, |entry| entry.checksum),
+            checksum: intact.map_or(Checksum::default(), |entry| entry.checksum),
         }
     }
 
-    /// Whether this reports damage as only the servers that know `Level::SECTORS` do.
-    pub(crate) fn is_explicit_damage(&self) -> bool {
-        self.checksum == Change::DAMAGED
-    }
-
-    /// No server lists a blank block. So what looks blank is damage, as 1.0.0-rc.3 reports it.
+    /// No server lists a blank block. So what looks blank is damage.
     pub(crate) fn state(&self) -> TagState {
-        if self.version == Version(0) || self.checksum == Checksum::default() {
+        if self.version == Version(0) {
             TagState::Damaged
         } else {
             TagState::Written(self.version, self.checksum)
@@ -422,7 +399,7 @@ pub(crate) enum Reply {
     Same(Vec<bool>),
     /// The server's clock.
     Clock(u64),
-    /// The number of reads and writes that the node has served for programs.
+    /// No node sends this. It keeps the numbers of the later variants.
     Activity(u64),
     /// The request's epoch is not the server's.
     Stale {

@@ -6,18 +6,17 @@
 //! - The stored summary covers all records before the log's tail. A replay adds the rest.
 //! - A part that is lost counts as unknown, until the disk reads the tags of its regions again.
 //!
-//! Excludes: the encoding (`table`, `zones`), and I/O (`shell::disk::summary`).
+//! Excludes: the encoding (`table`), and I/O (`shell::disk::summary`).
 
 mod table;
 #[cfg(test)]
 mod tests;
-mod zones;
 
 pub use table::Seal;
-pub use zones::Zones;
 
 use crate::api::{REGION_BLOCKS, Version};
-use crate::format::{Addr, Label, TAG_BYTES, TagEntry, get_u64};
+use crate::format::legacy::Zones;
+use crate::format::{Addr, Geometry, Label, TAG_BYTES, TagEntry, get_u64};
 use bytes::Bytes;
 use cluster::Epoch;
 use std::collections::BTreeSet;
@@ -33,7 +32,7 @@ pub(crate) type Fingerprint = u64;
 /// A label's part of the summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// The disk has no table yet.
+    /// The disk is of an earlier release, and has no table yet.
     Zones(Zones),
     /// The disk has a table, and `FEATURE_SUMMARY`.
     Table(Seal),
@@ -131,13 +130,25 @@ fn regions_of(blocks: &Range<Addr>) -> Range<usize> {
     (blocks.start / REGION) as usize..blocks.end.div_ceil(REGION) as usize
 }
 
+/// The regions of a disk without a table, up to the last one that may have been written.
+fn regions_of_zones(zones: &Zones, geometry: &Geometry, clock: u64) -> Vec<Region> {
+    let mut regions = Vec::new();
+    for (numbers, epoch) in zones.written(geometry) {
+        let written = Region {
+            epoch: epoch.unwrap_or(Region::ANY_EPOCH),
+            ..Region::unknown(clock)
+        };
+        regions.resize(numbers.start, Region::UNWRITTEN);
+        regions.resize(numbers.end, written);
+    }
+    regions
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Summary {
     /// All further regions were never written. So a disk can grow without a change here.
     regions: Vec<Region>,
     table: Table,
-    /// The number of regions in a zone.
-    zone_regions: usize,
     /// The regions whose tags have contradicted their known fingerprints. A sector of these tags
     /// may have its old contents, which only the blocks below it can show.
     contradicted: BTreeSet<usize>,
@@ -148,15 +159,13 @@ pub(crate) struct Summary {
 impl Summary {
     /// Takes what a label knows. If the disk has a table, the caller must `load` it.
     pub(crate) fn new(label: &Label) -> Summary {
-        let zone_regions = zones::regions_in_zone(&label.geometry);
         let regions = match &label.summary {
-            Stored::Zones(zones) => zones.regions(&label.geometry, label.clock),
+            Stored::Zones(zones) => regions_of_zones(zones, &label.geometry, label.clock),
             Stored::Table(seal) => vec![Region::unknown(label.clock); seal.regions as usize],
         };
         Summary {
             regions,
             table: Table::default(),
-            zone_regions,
             contradicted: BTreeSet::new(),
             lags: false,
         }
@@ -322,7 +331,7 @@ impl Summary {
     /// Returns the summary's part of the next label, which the caller must write.
     pub(crate) fn seal(&mut self) -> Stored {
         if self.table.blocks == 0 {
-            Stored::Zones(Zones::of(&self.regions, self.zone_regions))
+            Stored::Zones(Zones::unknown())
         } else {
             Stored::Table(self.table.seal(self.regions.len()))
         }

@@ -44,7 +44,7 @@ use crate::format::bitmap::Bitmap;
 use crate::format::log::{LogState, Mark};
 use crate::format::log_note::LogDamage;
 use crate::format::summary::Summary;
-use crate::format::{Addr, FEATURE_POSITIONS, Geometry, Label};
+use crate::format::{Addr, FEATURE_POSITIONS, FEATURES_OF_MEMBERS, Geometry, Label};
 use crate::message::Writer;
 use crate::repairs::positions::{Positions, Timeline};
 use crate::server::debt::Debt;
@@ -208,6 +208,26 @@ impl DiskCore {
         &self.timeline
     }
 
+    /// Whether the disk is as an earlier release has left it, and its node was no member since. The
+    /// node may still go back to that release, so the label stays as it is.
+    pub(crate) fn awaits_upgrade(&self) -> bool {
+        self.label.features & FEATURES_OF_MEMBERS != FEATURES_OF_MEMBERS && !self.is_offline
+    }
+
+    /// Returns the label that ends [`DiskCore::awaits_upgrade`], if the disk needs one.
+    pub(crate) fn upgraded_label(&self) -> Option<Label> {
+        self.awaits_upgrade().then(|| Label {
+            generation: self.label.generation + 1,
+            features: self.label.features | FEATURES_OF_MEMBERS,
+            ..self.label.clone()
+        })
+    }
+
+    fn may_relabel(&self) -> bool {
+        !self.is_offline && !self.awaits_upgrade()
+    }
+
+    /// A replay and an offline repair also meet disks that lack the feature.
     fn keeps_positions(&self) -> bool {
         self.label.features & FEATURE_POSITIONS != 0
     }
@@ -218,7 +238,7 @@ impl DiskCore {
         let generation = self.label.generation + 1;
         // After an offline repair, a later epoch would make the disk's node think that it has lost
         // its Raft state.
-        (self.label.epoch < epoch && !self.is_offline).then(|| Label {
+        (self.label.epoch < epoch && self.may_relabel()).then(|| Label {
             generation,
             epoch,
             copies,
@@ -233,7 +253,7 @@ impl DiskCore {
     pub(crate) fn label_with(&self, change: impl FnOnce(&mut Label)) -> Option<Label> {
         let mut label = self.label.clone();
         change(&mut label);
-        (label != self.label && !self.is_offline).then(|| Label {
+        (label != self.label && self.may_relabel()).then(|| Label {
             generation: label.generation + 1,
             ..label
         })

@@ -31,7 +31,7 @@ use crate::shell::mirror::config_sync::{Carriers, Deletions};
 use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
 use bytes::Bytes;
-use cluster::config::{Level, Member, MemberState, Revert};
+use cluster::config::{Member, MemberState, Revert};
 use cluster::{
     BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, FsId, Layer, MirrorId, NodeId, VecMap,
     View, watch,
@@ -224,9 +224,6 @@ impl Client {
     pub(crate) fn view_changed(&self, view: &View) {
         let facts = facts(view);
         self.deletions.follow(&view.config);
-        self.rpc
-            .may_overtake
-            .store(view.config.level >= Level::SHARING, Ordering::Relaxed);
         self.step(|core, out| {
             // The core forgets the groups of a former incarnation and of a deleted mirror, but the
             // peers do not.
@@ -624,7 +621,7 @@ impl Client {
     async fn is_known_to_all(&self, view: &View, mirror: MirrorId) -> bool {
         let carriers = Carriers::of(&view.config, mirror);
         let known = self.known.lock().get(&carriers).copied();
-        if view.config.level < Level::REVISIONS || Some(mirror) <= known {
+        if Some(mirror) <= known {
             return true;
         }
         // An offline repair has read its mirrors from the disks, and stores no configuration there.
@@ -634,7 +631,7 @@ impl Client {
 
         let newest = MirrorId(view.config.next.mirror - 1);
         let ask = |node| -> BoxFuture<'_, _> {
-            let request = carriers.request(&view.config, newest, None);
+            let request = carriers.request(newest, None);
             Box::pin(self.ask(view.epoch(), node, DiskId(0), request))
         };
         let replies = parallel(usize::MAX, view.config.up().into_iter().map(ask).collect()).await;
@@ -987,11 +984,7 @@ impl Mirrors for Client {
 
     fn free_counts(&self, mirrors: Vec<MirrorId>) -> BoxFuture<'_, Option<Vec<(MirrorId, u64)>>> {
         Box::pin(async move {
-            let view = self
-                .ready()
-                .await
-                .ok()
-                .filter(|view| view.config.level >= Level::SHORTCUTS)?;
+            let view = self.ready().await.ok()?;
             let mut by_node: VecMap<NodeId, Vec<(MirrorId, DiskId)>> = VecMap::new();
             for mirror in mirrors {
                 let source = *self.reachable(&view, mirror, 0).first()?;

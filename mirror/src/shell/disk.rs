@@ -282,9 +282,12 @@ impl Disk {
 
     async fn run_checkpointer(self: Arc<Self>) {
         loop {
-            let _ = tokio::time::timeout(CHECKPOINT_EVERY, self.checkpoint.notified()).await;
+            let asked = tokio::time::timeout(CHECKPOINT_EVERY, self.checkpoint.notified()).await;
             if self.is_faulted() {
                 return;
+            }
+            if asked.is_err() && self.awaits_upgrade() {
+                continue;
             }
             if let Err(e) = self.checkpoint_once().await {
                 self.fault(&e);
@@ -665,6 +668,10 @@ impl Disk {
     /// Runs a checkpoint to its end, even if the caller stops waiting. Returns false if the disk
     /// has failed.
     pub(crate) async fn checkpoint_detached(self: &Arc<Self>) -> bool {
+        if self.awaits_upgrade() {
+            return !self.is_faulted();
+        }
+
         let disk = Arc::clone(self);
         let ended = tokio::spawn(async move {
             if let Err(e) = disk.checkpoint_once().await {
@@ -799,10 +806,15 @@ impl Disk {
                 .await
     }
 
-    /// Lets the disk use a feature of its format. Returns false if the disk has failed.
-    pub(crate) async fn note_feature(self: &Arc<Self>, feature: u64) -> bool {
-        self.relabel(move |core| core.label_with(|label| label.features |= feature))
-            .await
+    /// Gives a disk of an earlier release its features. Only a member may call this. Returns false
+    /// if the disk has failed.
+    pub(crate) async fn upgrade(self: &Arc<Self>) -> bool {
+        !self.awaits_upgrade() || self.relabel(|core| core.upgraded_label()).await
+    }
+
+    /// See [`DiskCore::awaits_upgrade`].
+    pub(crate) fn awaits_upgrade(&self) -> bool {
+        self.with(|core| core.awaits_upgrade())
     }
 
     async fn relabel(

@@ -14,9 +14,7 @@ pub(crate) mod probes;
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus};
 use crate::format::scrub::{ScrubOrder, ScrubRecord};
-use crate::format::{
-    FEATURE_ONE_FLUSH, FEATURE_POSITIONS, FEATURE_SCOPES, FEATURE_SNAPSHOTS, OpenError, TagEntry,
-};
+use crate::format::{OpenError, TagEntry};
 use crate::message::{Reply, Request, Wire, WriteHead, WriteMode, Writer};
 use crate::server::disk_core::DiskCore;
 use crate::shell::client::Client;
@@ -31,7 +29,7 @@ use crate::shell::repairs::{bad_sectors, clear, recovery, resync, scrub};
 use crate::shell::server::Server;
 use crate::shell::server::replies::{Question, Replies};
 use crate::shell::tasks::Tasks;
-use cluster::config::{Level, MemberState, Position};
+use cluster::config::{MemberState, Position};
 use cluster::ids::hex;
 use cluster::{
     BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, MirrorId, NodeId, Peer,
@@ -426,35 +424,17 @@ impl Mirror {
             });
         }
 
-        let mut views = self.cluster.view();
-        let upgraded = Arc::clone(&disk);
-        tasks.spawn(async move {
-            // A feature waits for its level. Until then, the node may go back to an older program.
-            for (level, feature) in [
-                (Level::SHORTCUTS, FEATURE_ONE_FLUSH),
-                (Level::SNAPSHOTS, FEATURE_SNAPSHOTS),
-                (Level::MACHINES, FEATURE_POSITIONS),
-                (Level::SCOPES, FEATURE_SCOPES),
-            ] {
-                if views
-                    .wait_for(|view| view.config.level >= level)
-                    .await
-                    .is_ok()
-                {
-                    upgraded.note_feature(feature).await;
-                }
-            }
-        });
-
-        let mut views = self.cluster.view();
-        let summarised = Arc::clone(&disk);
-        tasks.spawn(async move {
-            let has_level = views.wait_for(|view| view.config.level >= Level::MACHINES);
-            if has_level.await.is_ok() {
-                summarised.keep_summary().await;
-            }
-        });
         if !self.options.is_offline {
+            let mut views = self.cluster.view();
+            let upgraded = Arc::clone(&disk);
+            tasks.spawn(async move {
+                // Until it is a member, the node may go back to its earlier release.
+                let is_member = views.wait_for(|view| view.member).await.is_ok();
+                if is_member && upgraded.upgrade().await {
+                    upgraded.keep_summary().await;
+                }
+            });
+
             let client = Arc::clone(&self.client);
             tasks.spawn(bad_sectors::follow(client.clone(), id, disk.clone()));
             tasks.spawn(scrub::walk::run(client, id, Arc::clone(&disk)));

@@ -32,7 +32,7 @@ use crate::shell::mirror::growth::missed_growth;
 use crate::shell::repairs::progress::{Job, Progress};
 use crate::shell::repairs::resync::source_damage::SourceDamage;
 use bytes::Bytes;
-use cluster::config::{Config, DiskHealth, Level, MemberState, Waste};
+use cluster::config::{Config, DiskHealth, MemberState, Waste};
 use cluster::{Cluster, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -61,8 +61,6 @@ pub(crate) struct Server {
     pub opened: Notify,
     pub clock: Arc<AtomicU64>,
     pub events: broadcast::Sender<MirrorEvent>,
-    /// Grows with foreground reads and writes. Older nodes pace their background work by it.
-    pub activity: AtomicU64,
     /// The governor of what this node sends. All its links share one network interface.
     pub links: Arc<Governor>,
     /// The resyncs of the copies here.
@@ -176,7 +174,6 @@ impl Server {
             opened: Notify::new(),
             clock,
             events,
-            activity: AtomicU64::new(0),
             links: Governor::new(),
             progress: Progress::default(),
             source_damage: SourceDamage::default(),
@@ -354,7 +351,6 @@ impl Server {
         respond: Respond,
     ) {
         self.adopt();
-        self.activity.fetch_add(1, Ordering::Relaxed);
 
         // The check of the epoch and the queueing share one lock, so that `adopt` cannot come
         // between them.
@@ -371,8 +367,7 @@ impl Server {
         let listed = &state.view.config.lost_blocks;
         let respond = self.lost_news.watch_write(listed, &incoming.head, respond);
 
-        let may_pace =
-            incoming.head.mode == WriteMode::Normal && state.view.config.level >= Level::MACHINES;
+        let may_pace = incoming.head.mode == WriteMode::Normal;
         let heard = Arc::clone(&self.heard);
         let cluster = Arc::clone(&self.cluster);
         let written = Arc::downgrade(&disk);
@@ -442,7 +437,7 @@ impl Server {
             return Err(Reply::Refused);
         }
 
-        // An older node repairs a damaged tag from any copy, even from a hole.
+        // A hole that an earlier release has left in another copy must not spread to this one.
         if state.view.config.may_have_holes(head.mirror) && copy.would_blank_used_block(&head) {
             return Err(Reply::Refused);
         }
@@ -650,17 +645,6 @@ impl Server {
         state.copy(mirror, disk).ok_or(Reply::Refused)
     }
 
-    fn effort_of_first_read(&self, is_background: bool) -> ReadEffort {
-        if self.state.lock().view.config.level < Level::SECTORS {
-            // An older node does not know `FoundBlock::Unread`.
-            ReadEffort::Thorough
-        } else if is_background {
-            ReadEffort::Sparing
-        } else {
-            ReadEffort::Quick
-        }
-    }
-
     async fn answer(&self, disk: DiskId, request: Request) -> Result<(Reply, Vec<Bytes>), Reply> {
         let copy = |mirror| self.working_copy(mirror, disk);
         let reply = match request {
@@ -670,10 +654,11 @@ impl Server {
                 uncertain,
             } => {
                 // Only resync and scrub ask about uncertain groups, and they are background work.
-                if !uncertain {
-                    self.activity.fetch_add(1, Ordering::Relaxed);
-                }
-                let effort = self.effort_of_first_read(uncertain);
+                let effort = if uncertain {
+                    ReadEffort::Sparing
+                } else {
+                    ReadEffort::Quick
+                };
                 return answers::read(&copy(mirror)?, mirror, blocks, uncertain, effort).await;
             }
             Request::Reread { mirror, blocks } => {
@@ -733,7 +718,7 @@ impl Server {
                 count,
             )),
             Request::Positions => super::repairs::compare::answer(self).await,
-            Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
+            Request::Activity => Reply::Refused,
             Request::Knows(newest, position) => {
                 let carrying = self.note_mirrors(Carriers::All, newest).await;
                 position.map_or(Reply::Written, |_| Reply::Index(carrying))

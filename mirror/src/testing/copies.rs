@@ -274,7 +274,7 @@ pub fn recover(copies: &mut [Copy], epoch: Epoch) {
 fn empty() -> DiskCore {
     let geometry = Geometry::for_disk(DISK_BLOCKS_MIN).expect("it has the smallest size");
     let label = Label {
-        features: 0,
+        features: crate::format::FEATURE_SUMMARY,
         cluster: [1; 16],
         uuid: [2; 16],
         generation: 1,
@@ -292,7 +292,7 @@ fn empty() -> DiskCore {
         timeline: crate::format::Timeline::default(),
         heard: crate::format::Positions::default(),
         log_note: crate::format::LogNote::default(),
-        summary: crate::format::Stored::Zones(crate::format::Zones::empty()),
+        summary: crate::format::Stored::Table(crate::format::Seal::empty(&geometry)),
         scrub: crate::ScrubRecord::default(),
     };
 

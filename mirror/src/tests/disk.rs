@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::format::log::RecordKind;
-use crate::format::{FEATURE_ONE_FLUSH, OpenError, block_checksum};
+use crate::format::{OpenError, block_checksum};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use crate::server::disk_core::Incoming;
 use crate::shell::devices::patient::PatientDevice;
@@ -114,6 +114,7 @@ async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Haste {
+    /// The disk is of an earlier release, as in an offline repair.
     Never,
     Allowed,
     /// A planted bug: a replay does not check the contents at home.
@@ -124,6 +125,9 @@ enum Haste {
 /// writes that includes everything acknowledged.
 async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
     let device = new_disk(seed).await;
+    if haste == Haste::Never {
+        crate::format::legacy::make_old(&device).await;
+    }
     let mut rng = Rng::new(seed);
     let mut base: BTreeMap<u32, u64> = (0..blocks).map(|i| (i, 0)).collect();
     let mut wseq = 0u64;
@@ -131,7 +135,7 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
     let mut logged = 0;
     for _ in 0..lives {
         let (disk, tasks) = open(&device).await;
-        assert!(haste == Haste::Never || disk.note_feature(FEATURE_ONE_FLUSH).await);
+        disk.with(|core| core.is_offline = haste == Haste::Never);
         disk.with(|core| core.hides_haste = haste == Haste::Hidden);
         assert_eq!(contents(&disk, blocks).await, base);
 
@@ -280,7 +284,6 @@ async fn an_unchecked_single_flush_is_noticed() {
 async fn hasty_disk(seed: u64) -> (SimDisk, Arc<Disk>, Tasks) {
     let device = new_disk(seed).await;
     let (disk, tasks) = open(&device).await;
-    assert!(disk.note_feature(FEATURE_ONE_FLUSH).await);
     (device, disk, tasks)
 }
 

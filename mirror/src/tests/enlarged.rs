@@ -2,8 +2,9 @@
 
 use super::disk::{incoming, open};
 use super::*;
+use crate::format::legacy::make_old;
 use crate::format::segments::segments_for;
-use crate::format::{Label, OpenError, Salt, TagEntry, read_label};
+use crate::format::{OpenError, TagEntry, read_label};
 use crate::server::disk_core::Incoming;
 use crate::shell::disk::Disk;
 use crate::shell::disk::reader::{DiskReader, OfflineBlock};
@@ -20,15 +21,9 @@ async fn old_disk(power_switch: &PowerSwitch) -> SimDisk {
         ..DiskOptions::default()
     };
     let device = SimDisk::with_options(DISK, 1, options);
-    let new = format_disk(&device, [7; 16], [1; 16]).await.unwrap();
-    let old = Label {
-        features: 0,
-        salt: Salt::NONE,
-        ..new
-    };
-    device.poke(0, old.encode());
-    device.poke(1, old.encode());
-    device.poke(old.geometry.tags_start, block(0));
+    format_disk(&device, [7; 16], [1; 16]).await.unwrap();
+    let old = make_old(&device).await;
+    assert!(open(&device).await.0.upgrade().await);
 
     for segment in segments_for(&old.geometry, 80_000).skip(1) {
         for at in segment.tags_start() - 2..segment.tags_start() + 2 {

@@ -2,7 +2,7 @@
 
 use super::disk::{incoming, open};
 use super::*;
-use crate::format::{TagEntry, read_label, remove_salt};
+use crate::format::TagEntry;
 use crate::shell::disk::reader::DiskReader;
 
 #[tokio::test(start_paused = true)]
@@ -42,21 +42,5 @@ async fn old_tags_count_as_never_written() {
         let mut tags = reader.tags(0, 0, 3000).await.unwrap();
         tags.retain(|tag| *tag != Some((Tag::default(), Version(0))));
         assert_eq!(tags.len(), writes.len());
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_programs_get_a_cleared_table() {
-    let device = SimDisk::new(DISK, 1);
-    for at in 0..DISK {
-        device.poke(at, block(at));
-    }
-    format_disk(&device, [7; 16], [1; 16]).await.unwrap();
-    remove_salt(&device, &|_, _| {}).await.unwrap();
-
-    let label = read_label(&device).await.unwrap();
-    assert_eq!(label.features, 0);
-    for at in label.geometry.bitmap_start..label.geometry.data_start {
-        assert!(device.peek_durable(at).iter().all(|byte| *byte == 0));
     }
 }

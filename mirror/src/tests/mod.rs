@@ -6,7 +6,7 @@ use crate::format::format_disk;
 use crate::shell::mirror::{Mirror, MirrorOptions};
 use crate::testing::SimDisk;
 use bytes::Bytes;
-use cluster::config::{Level, MemberState};
+use cluster::config::MemberState;
 use cluster::testing::{FixedCluster, FixedGroup, Rng, SimNet, test_config};
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Layer, MirrorId, NodeId};
 use std::collections::BTreeMap;
@@ -59,15 +59,15 @@ impl World {
     }
 
     async fn with_size(seed: u64, nodes: u32, copies: u32, blocks: u32) -> World {
-        World::at_level(Level::OWN, seed, nodes, copies, blocks).await
+        let mut world = World::formatted(seed, nodes, copies, blocks).await;
+        world.start_all().await;
+        world
     }
 
-    /// Only a test of an upgrade asks for an older level.
-    async fn at_level(level: Level, seed: u64, nodes: u32, copies: u32, blocks: u32) -> World {
+    /// A cluster whose nodes have not started yet.
+    async fn formatted(seed: u64, nodes: u32, copies: u32, blocks: u32) -> World {
         let net = SimNet::new(seed);
-        let mut config = test_config(nodes, copies, blocks);
-        config.level = level;
-        let group = FixedGroup::new(&net, config);
+        let group = FixedGroup::new(&net, test_config(nodes, copies, blocks));
         group.set_auto(&[Layer::Sld, Layer::Fs]);
         let mut world = World {
             net,
@@ -83,14 +83,15 @@ impl World {
             format_disk(&disk, [7; 16], [n as u8; 16]).await.unwrap();
             world.disks.insert(n, disk);
         }
-
-        let clusters: Vec<_> = (1..=nodes)
-            .map(|n| (n, world.group.node(NodeId(n))))
-            .collect();
-        for (n, cluster) in clusters {
-            world.start(n, cluster).await;
-        }
         world
+    }
+
+    async fn start_all(&mut self) {
+        let nodes = self.disks.keys();
+        let clusters = Vec::from_iter(nodes.map(|n| (*n, self.group.node(NodeId(*n)))));
+        for (n, cluster) in clusters {
+            self.start(n, cluster).await;
+        }
     }
 
     async fn start(&mut self, n: u32, cluster: Arc<FixedCluster>) {

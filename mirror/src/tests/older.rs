@@ -79,13 +79,6 @@ async fn older_versions_serve_only_once_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_versions_show_amid_an_upgrade() {
-    let world = with_older_versions().await;
-    world.group.change(|config| config.level = Level::REVERTS);
-    assert!(has_older(&world, 4).await);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_dead_disk_denies_no_older_version() {
     let world = with_older_versions().await;
     settle(&world, 2).await;
@@ -153,6 +146,11 @@ async fn holes_never_erase_a_returning_copy() {
     world.crash(1, 1);
     world.group.down(NodeId(1));
     world.up(1).await;
+    world.in_sync().await;
+
+    while world.group.config().level < Level::OWN {
+        world.group.apply(&world.group.config().raise());
+    }
     world.in_sync().await;
 
     // After a failure of its disk, node 2 compares all its blocks.

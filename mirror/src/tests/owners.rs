@@ -7,8 +7,8 @@ use cluster::{Command, FsId};
 const FS: FsId = FsId(1);
 
 /// Blocks 10 to 109 belong to owner 1. Node 3 has no copy of them.
-async fn owned(level: Level) -> World {
-    let world = World::at_level(level, 1, 3, 2, BLOCKS).await;
+async fn owned() -> World {
+    let world = World::with_size(1, 3, 2, BLOCKS).await;
     let run = BlockWrite {
         len: 99,
         data: None,
@@ -52,7 +52,7 @@ async fn plant(
 
 #[tokio::test(start_paused = true)]
 async fn disks_refuse_foreign_and_free_blocks() {
-    let world = owned(Level::OWN).await;
+    let world = owned().await;
     for node in 1..=3 {
         assert_eq!(refused(&world, node, 10, 100, 1).await, []);
         assert_eq!(refused(&world, node, 9, 103, 1).await, [9, 110, 111]);
@@ -68,7 +68,7 @@ async fn disks_refuse_foreign_and_free_blocks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_deletion_reports_no_wrong_pointer() {
-    let world = owned(Level::OWN).await;
+    let world = owned().await;
     let mut events = world.nodes[&3].1.events();
     assert_eq!(refused(&world, 3, 10, 1, 2).await, [10]);
     assert!(events.try_recv().is_ok());
@@ -80,7 +80,7 @@ async fn a_deletion_reports_no_wrong_pointer() {
 
 #[tokio::test(start_paused = true)]
 async fn one_bad_tag_decides_nothing() {
-    let world = owned(Level::OWN).await;
+    let world = owned().await;
     let other = crate::format::TagEntry {
         version: Version(1),
         tag: Tag {
@@ -113,7 +113,7 @@ async fn one_bad_tag_decides_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn syncing_copies_refuse_no_write() {
-    let mut world = owned(Level::OWN).await;
+    let mut world = owned().await;
     world.crash(2, 1);
     world.group.down(NodeId(2));
     within(
@@ -125,12 +125,4 @@ async fn syncing_copies_refuse_no_write() {
     world.up(2).await;
     assert_eq!(refused(&world, 2, 10, 1, 1).await, [10]);
     assert_eq!(refused(&world, 2, 5, 1, 1).await, []);
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_daemons_get_no_question() {
-    assert_eq!(
-        refused(&owned(Level::SHRINKING).await, 3, 10, 2, 2).await,
-        []
-    );
 }

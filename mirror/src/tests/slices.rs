@@ -4,8 +4,8 @@
 use super::disk::incoming;
 use super::*;
 use crate::contents::Contents;
+use crate::format::block_checksum;
 use crate::format::log::BATCH_BLOCKS_MAX;
-use crate::format::{FEATURE_ONE_FLUSH, block_checksum};
 use crate::message::Slot;
 use crate::server::disk_core::Incoming;
 use crate::shell::devices::patient::PatientDevice;
@@ -13,7 +13,6 @@ use crate::shell::disk::open::{Expected, read_records};
 use crate::shell::disk::{Disk, Got, Outcome};
 use crate::shell::tasks::Tasks;
 use crate::testing::DiskOptions;
-use cluster::config::Level;
 use cluster::testing::PowerSwitch;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,7 +41,6 @@ impl Rig {
         let device = SimDisk::with_options((mib * MIB_BLOCKS).into(), 1, options);
         format_disk(&device, [7; 16], [1; 16]).await.unwrap();
         let mut rig = Rig::open(device).await;
-        assert!(rig.disk.note_feature(FEATURE_ONE_FLUSH).await);
         for _ in 0..4 {
             rig.fsync().await;
         }
@@ -377,23 +375,16 @@ async fn outdated_tags_never_enter_the_cache() {
     assert!(!core.has_tags(written));
 }
 
-/// An older daemon would not understand the reply.
 #[tokio::test(start_paused = true)]
-async fn only_upgraded_writers_hear_of_slow_disks() {
+async fn writers_hear_of_slow_disks() {
     let world = World::new(5, 2, 2).await;
     world.disks[&2].set_rotating(true);
     let writer = world.at(1);
-    for (level, pause) in [
-        (Level::SHARING, None),
-        (Level::MACHINES, Some(Duration::ZERO)),
-    ] {
-        world.group.change(|config| config.level = level);
-        for value in 1..10 {
-            writer
-                .submit(M, group(vec![write(1, value)]))
-                .await
-                .unwrap();
-        }
-        assert_eq!(writer.scatter_pause(M), pause);
+    for value in 1..10 {
+        writer
+            .submit(M, group(vec![write(1, value)]))
+            .await
+            .unwrap();
     }
+    assert_eq!(writer.scatter_pause(M), Some(Duration::ZERO));
 }

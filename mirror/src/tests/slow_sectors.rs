@@ -7,7 +7,6 @@ use crate::format::halves::FrontId;
 use crate::format::read_label;
 use crate::format::segments::segments_for;
 use crate::testing::{Decay, Fault};
-use cluster::config::Level;
 use std::ops::Range;
 use tokio::time::{sleep, timeout};
 
@@ -18,8 +17,8 @@ const DESKTOP: Decay = Decay::SlowError(Duration::from_secs(45));
 const LONG_S: u64 = 400;
 
 /// Three nodes with empty caches. Blocks 0 to 99 hold the value 7.
-async fn filled(copies: u32, level: Level) -> World {
-    let mut world = World::at_level(level, 1, 3, copies, BLOCKS).await;
+async fn filled(copies: u32) -> World {
+    let mut world = World::with_size(1, 3, copies, BLOCKS).await;
     let writes = (0..100).map(|index| write(index, 7)).collect();
     world.at(1).submit(M, group(writes)).await.unwrap();
 
@@ -63,7 +62,7 @@ async fn scrub(world: &World) -> crate::ScrubReport {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_waits_for_one_error() {
-    let world = filled(2, Level::OWN).await;
+    let world = filled(2).await;
     let homes = Vec::from_iter((50..58).map(|index| spoil(&world, index, NAS)));
     assert!(within(8, can_read(&world, 0..100)).await);
     eventually(|| !homes.iter().any(|at| world.disks[&1].is_spoiled(*at))).await;
@@ -71,7 +70,7 @@ async fn a_read_waits_for_one_error() {
 
 #[tokio::test(start_paused = true)]
 async fn copies_complete_each_others_runs() {
-    let world = filled(2, Level::OWN).await;
+    let world = filled(2).await;
     settle(&world, 2).await;
     spoil(&world, 10, NAS);
     world.disks[&2].spoil(home_of(&world, 2, 20), NAS);
@@ -82,21 +81,19 @@ async fn copies_complete_each_others_runs() {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_reads_lead_to_repairs() {
-    for level in [Level::MACHINES, Level::OWN] {
-        for decay in [NAS, DESKTOP] {
-            let world = filled(2, level).await;
-            let home = spoil(&world, 50, decay);
-            let read = timeout(Duration::from_secs(1), can_read(&world, 0..100));
-            read.await.unwrap_err();
-            eventually(|| !world.disks[&1].is_spoiled(home)).await;
-        }
+    for decay in [NAS, DESKTOP] {
+        let world = filled(2).await;
+        let home = spoil(&world, 50, decay);
+        let read = timeout(Duration::from_secs(1), can_read(&world, 0..100));
+        read.await.unwrap_err();
+        eventually(|| !world.disks[&1].is_spoiled(home)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_tags_are_avoided_and_repaired() {
     for (decay, wait_s) in [(NAS, 8), (DESKTOP, 32)] {
-        let world = filled(2, Level::OWN).await;
+        let world = filled(2).await;
         let device = &world.disks[&1];
         let tags = read_label(device).await.unwrap().geometry.tags_start;
         device.spoil(tags, decay);
@@ -109,7 +106,7 @@ async fn slow_tags_are_avoided_and_repaired() {
 #[tokio::test(start_paused = true)]
 async fn cached_tags_replace_their_bad_sector() {
     for decay in [Decay::Error, DESKTOP] {
-        let world = filled(1, Level::OWN).await;
+        let world = filled(1).await;
         assert!(can_read(&world, 0..1).await);
         let device = &world.disks[&1];
         let tags = read_label(device).await.unwrap().geometry.tags_start;
@@ -121,20 +118,20 @@ async fn cached_tags_replace_their_bad_sector() {
 
 #[tokio::test(start_paused = true)]
 async fn scrubs_repair_or_count_slow_sectors() {
-    let world = filled(2, Level::OWN).await;
+    let world = filled(2).await;
     let home = spoil(&world, 50, DESKTOP);
     let report = scrub(&world).await;
     assert!(report.repaired > 0 && report.unrepaired == 0, "{report:?}");
     eventually(|| !world.disks[&1].is_spoiled(home)).await;
 
-    let world = filled(1, Level::OWN).await;
+    let world = filled(1).await;
     spoil(&world, 50, DESKTOP);
     assert_eq!(scrub(&world).await.unrepaired, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn last_copies_lose_only_bad_sectors() {
-    let world = filled(1, Level::OWN).await;
+    let world = filled(1).await;
     spoil(&world, 50, DESKTOP);
     assert!(!within(LONG_S, can_read(&world, 0..100)).await);
     sleep(Duration::from_secs(60)).await;
@@ -150,7 +147,7 @@ async fn last_copies_lose_only_bad_sectors() {
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_alone_loses_no_block() {
-    let world = filled(1, Level::OWN).await;
+    let world = filled(1).await;
     assert!(can_read(&world, 0..100).await);
     world.disks[&1].freeze();
     let thaw = async {
@@ -162,7 +159,7 @@ async fn a_timeout_alone_loses_no_block() {
 
 #[tokio::test(start_paused = true)]
 async fn resyncs_pass_their_sources_slow_sectors() {
-    let mut world = filled(2, Level::OWN).await;
+    let mut world = filled(2).await;
     world.crash(2, 1);
     world.group.down(NodeId(2));
     let writes = (100..200).map(|index| write(index, 7)).collect();
@@ -179,7 +176,7 @@ async fn resyncs_pass_their_sources_slow_sectors() {
 /// The first move ends when the disk drops out.
 #[tokio::test(start_paused = true)]
 async fn a_second_move_passes_slow_sectors() {
-    let world = filled(2, Level::OWN).await;
+    let world = filled(2).await;
     let disk = world.nodes[&1].1.disk(DiskId(1));
     let ssd = fronts::open_ssd(&SimDisk::new(fronts::SSD, 2)).await;
     let log = disk.with(|core| core.geometry.log_start);
@@ -208,7 +205,7 @@ fn worn_blocks(world: &World) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn only_readable_blocks_count_as_repaired() {
-    let world = filled(2, Level::OWN).await;
+    let world = filled(2).await;
     let home = spoil(&world, 50, Decay::Worn);
     for _ in 0..2 {
         let report = scrub(&world).await;
@@ -224,7 +221,7 @@ async fn only_readable_blocks_count_as_repaired() {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_reveals_a_worn_disk() {
-    let mut world = filled(2, Level::OWN).await;
+    let mut world = filled(2).await;
     spoil(&world, 50, Decay::Worn);
     assert!(can_read(&world, 50..51).await);
     eventually(|| worn_blocks(&world) == 1).await;

@@ -3,24 +3,19 @@
 use super::disk::{incoming, open};
 use super::*;
 use crate::REGION_BLOCKS;
+use crate::format::legacy::{Zones, make_old};
 use crate::format::summary::REGION;
-use crate::format::{Label, read_label};
+use crate::format::{
+    FEATURE_SALT, FEATURE_SUMMARY, FEATURES_OF_MEMBERS, Label, Stored, read_label,
+};
 use crate::shell::disk::{Disk, Got, Outcome};
 use crate::testing::DiskOptions;
-use cluster::config::Level;
 use cluster::testing::PowerSwitch;
 use std::cell::Cell;
 
 /// Long enough for two checkpoints.
 pub(super) const A_WHILE: Duration = Duration::from_secs(25);
 const REGION_TAG_BYTES: u64 = 1 << 20;
-
-async fn upgrade(world: &World) {
-    while world.group.config().level < Level::OWN {
-        world.group.apply(&world.group.config().raise());
-    }
-    tokio::time::sleep(A_WHILE).await;
-}
 
 async fn put_inode(world: &World, index: u32, byte: u64) -> Version {
     let mut inode = write(index, byte);
@@ -29,9 +24,9 @@ async fn put_inode(world: &World, index: u32, byte: u64) -> Version {
     within(60, written).await.unwrap()
 }
 
-/// Three nodes below the summary's level, with an inode in each region of the first mirror.
+/// Three nodes with an inode in each region of the first mirror.
 async fn filled(regions: u32) -> World {
-    let world = World::at_level(Level::TENANCIES, 1, 3, 2, regions * REGION_BLOCKS).await;
+    let world = World::with_size(1, 3, 2, regions * REGION_BLOCKS).await;
     for region in 0..regions {
         put_inode(&world, region * REGION_BLOCKS, 1).await;
     }
@@ -81,7 +76,6 @@ async fn newer(world: &World, than: Version) -> Vec<u32> {
 async fn a_reboot_compares_only_missed_regions() {
     for regions in [2, 20] {
         let mut world = filled(regions).await;
-        upgrade(&world).await;
         assert_eq!(reboot(&mut world).await, 2, "of {regions} regions");
     }
 }
@@ -89,9 +83,20 @@ async fn a_reboot_compares_only_missed_regions() {
 #[tokio::test(start_paused = true)]
 async fn an_upgraded_disk_learns_its_fingerprints() {
     let mut world = filled(6).await;
+    for n in 1..=3 {
+        world.nodes[&n].1.shutdown().await;
+        let label = read_label(&world.disks[&n]).await.unwrap();
+        let old = Label {
+            features: FEATURE_SALT,
+            summary: Stored::Zones(Zones::unknown()),
+            ..label
+        };
+        world.disks[&n].poke(0, old.encode());
+        world.disks[&n].poke(1, old.encode());
+    }
     world.blackout(&mut Rng::new(1)).await;
     world.in_sync().await;
-    upgrade(&world).await;
+    tokio::time::sleep(A_WHILE).await;
     for region in 0..6 {
         put_inode(&world, region * REGION_BLOCKS + 1, 1).await;
     }
@@ -103,7 +108,6 @@ async fn an_upgraded_disk_learns_its_fingerprints() {
 #[tokio::test(start_paused = true)]
 async fn searches_skip_old_regions_after_a_blackout() {
     let mut world = filled(10).await;
-    upgrade(&world).await;
     let snapshot = put_inode(&world, 1, 1).await;
     put_inode(&world, REGION_BLOCKS, 2).await;
     tokio::time::sleep(A_WHILE).await;
@@ -117,7 +121,6 @@ async fn searches_skip_old_regions_after_a_blackout() {
 #[tokio::test(start_paused = true)]
 async fn an_outdated_summary_hides_no_write() {
     let mut world = filled(2).await;
-    upgrade(&world).await;
     let label = read_label(&world.disks[&1]).await.unwrap();
     let page = label.geometry.log_start + label.geometry.log_blocks - 1;
     let snapshot = put_inode(&world, 1, 1).await;
@@ -170,7 +173,8 @@ async fn cut_power(blocks_to_log_end: u64, events: u64, keeps: fn(usize) -> bool
         ..DiskOptions::default()
     };
     let device = SimDisk::with_options(DISK + 2 * REGION, events, options);
-    let label = format_disk(&device, [7; 16], [1; 16]).await.unwrap();
+    format_disk(&device, [7; 16], [1; 16]).await.unwrap();
+    let label = make_old(&device).await;
     let tail_pos = label.geometry.log_blocks - blocks_to_log_end;
     for copy in 0..2 {
         device.poke(
@@ -184,6 +188,7 @@ async fn cut_power(blocks_to_log_end: u64, events: u64, keeps: fn(usize) -> bool
     }
 
     let (disk, tasks) = open(&device).await;
+    assert!(disk.upgrade().await);
     let acknowledged = Cell::new(0);
     power_switch.close_after(events);
     let work = upgrade_and_write(&disk, &acknowledged);
@@ -221,4 +226,33 @@ async fn power_fails_throughout_upgrade_and_update() {
             assert!(events > 30, "{events}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_members_upgrade_their_disks() {
+    let mut world = World::formatted(1, 3, 2, BLOCKS).await;
+    let device = world.disks[&1].clone();
+    make_old(&device).await;
+    // The earlier release has crashed with a record in its log.
+    let (disk, tasks) = open(&device).await;
+    disk.write_wait(incoming(1, 1, false, &[(1, 1)])).await;
+    drop((disk, tasks));
+    let labels = || [0, 1].map(|copy| device.peek(copy));
+    let before = labels();
+
+    let outsider = world.group.node(NodeId(1));
+    world.group.down(NodeId(1));
+    world.start(1, outsider).await;
+    tokio::time::sleep(10 * A_WHILE).await;
+    world.nodes[&1].1.shutdown().await;
+    assert!(labels() == before);
+
+    world.blackout(&mut Rng::new(1)).await;
+    put_inode(&world, 1, 1).await;
+    world.in_sync().await;
+    let features = read_label(&device).await.unwrap().features;
+    assert_eq!(features & FEATURES_OF_MEMBERS, FEATURES_OF_MEMBERS);
+    tokio::time::sleep(A_WHILE).await;
+    let features = read_label(&device).await.unwrap().features;
+    assert_eq!(features, FEATURES_OF_MEMBERS | FEATURE_SUMMARY);
 }

@@ -55,6 +55,15 @@ impl Seal {
         pages.min(blocks_max(geometry)) as u32
     }
 
+    /// The seal of a disk that was never written.
+    pub(crate) fn empty(geometry: &Geometry) -> Seal {
+        let mut table = Table {
+            blocks: Seal::blocks_for(geometry),
+            ..Table::default()
+        };
+        table.seal(0)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = self.round.to_le_bytes().to_vec();
         for count in [self.blocks, self.pages, self.regions] {

@@ -2,7 +2,6 @@ use super::table::PAGE_REGIONS;
 use super::*;
 use crate::api::Kind;
 use crate::api::Tag;
-use crate::format::Geometry;
 use std::collections::BTreeMap;
 
 /// The blocks that one page describes.
@@ -13,7 +12,6 @@ fn with_regions(regions: Vec<Region>) -> Summary {
         contradicted: BTreeSet::new(),
         regions,
         table: Table::default(),
-        zone_regions: 1,
         lags: false,
     }
 }
@@ -42,19 +40,17 @@ fn load(stored: &Stored, pages: &BTreeMap<u32, Bytes>) -> Summary {
 #[test]
 fn only_known_old_zones_are_skipped() {
     let geometry = Geometry::for_disk(1 << 20).unwrap();
-    let mut summary = with_regions(Zones::decode(&[0; 2048]).regions(&geometry, 50));
+    let mut summary = with_regions(regions_of_zones(&Zones::unknown(), &geometry, 50));
     summary.note(0, &[], &inode(2, 1));
     assert!(
         !summary.are_older(0..REGION, Epoch(9)),
-        "an older program has written the label"
+        "the label claims nothing"
     );
 
-    summary.learn(0, &[Some(inode(4, 1))]);
-    summary.learn(REGION, &[]);
-    summary.note(REGION, &[], &inode(7, 2));
-    summary.note(REGION + 1, &[], &inode(3, 3));
-    let zones = Zones::decode(&Zones::of(&summary.regions, 1).encode());
-    let summary = with_regions(zones.regions(&geometry, 50));
+    let stored = [5_u32, 8, 0, 1].map(u32::to_le_bytes);
+    let zones = Zones::decode(stored.as_flattened());
+    let summary = with_regions(regions_of_zones(&zones, &geometry, 50));
+    assert_eq!(summary.get(3), Region::UNWRITTEN);
     for (end, epoch) in [(REGION, 4), (REGION + 1, 7)] {
         assert!(summary.are_older(0..end, Epoch(epoch + 1)));
         assert!(!summary.are_older(0..end, Epoch(epoch)));

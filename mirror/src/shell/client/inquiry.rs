@@ -207,7 +207,7 @@ impl Inquiry<'_> {
         }
     }
 
-    /// For rc.4: its disks read back only whole regions.
+    // Window rc.4: its disks read back only whole regions.
     async fn read_regions_back(&self, disk: DiskId, blocks: Vec<u32>) -> Option<Vec<u32>> {
         let mut worn = Vec::new();
         for region in BTreeSet::from_iter(blocks.iter().map(|index| index / REGION_BLOCKS)) {

@@ -78,12 +78,10 @@ pub(crate) async fn refused(
         let (inside, outside): (Vec<_>, Vec<_>) =
             claims.iter().partition(|claim| lies_within(claim, blocks));
 
-        // An older daemon would not understand the request.
-        let is_asked = view.config.has_safeguards() && !inside.is_empty();
-        let denied = if is_asked {
-            ask_copies(client, &view, mirror, &inside).await
-        } else {
+        let denied = if inside.is_empty() {
             Some(BTreeSet::new())
+        } else {
+            ask_copies(client, &view, mirror, &inside).await
         };
         if writer(&client.cluster.view().borrow()) != asker {
             return Err(MirrorError::Fenced { counter: 0 });

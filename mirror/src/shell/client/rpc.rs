@@ -20,7 +20,6 @@ use cluster::transport::Receipt;
 use cluster::{Channel, DiskId, Epoch, Message, NodeId, Transport, VecMap};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A reply with its blocks.
 type Answer = (Reply, Vec<Bytes>);
@@ -36,8 +35,6 @@ pub(crate) struct Rpc {
     pub calls: Calls<(NodeId, Epoch), Answer>,
     /// Each large write or reply to a resync in the link to a peer holds a clone of its entry.
     large_writes: Mutex<VecMap<NodeId, Arc<()>>>,
-    /// Whether all nodes know `Channel::Reply`.
-    pub may_overtake: AtomicBool,
 }
 
 impl Rpc {
@@ -52,7 +49,6 @@ impl Rpc {
             transport,
             calls: Calls::default(),
             large_writes: Mutex::default(),
-            may_overtake: AtomicBool::new(false),
         }
     }
 
@@ -63,7 +59,7 @@ impl Rpc {
             .lock()
             .get(&peer)
             .is_some_and(|writes| Arc::strong_count(writes) > 1);
-        if would_wait && self.may_overtake.load(Ordering::Relaxed) {
+        if would_wait {
             Channel::Reply
         } else {
             Channel::Mirror

@@ -7,7 +7,6 @@ use crate::message::{Reply, Request};
 use crate::shell::client::Client;
 use crate::shell::disk::Disk;
 use cluster::DiskId;
-use cluster::config::Level;
 use std::collections::BTreeMap;
 
 /// Never returns.
@@ -29,9 +28,6 @@ async fn is_spare(client: &Client, id: DiskId) -> bool {
         .flat_map(|(mirror, _)| client.reachable(&view, *mirror, 0))
         .filter(|source| source.disk != id);
     let others: BTreeMap<_, _> = others.map(|source| (source.disk, source.node)).collect();
-    if view.config.level < Level::REVISIONS {
-        return false;
-    }
 
     let mut full = vec![id];
     for (disk, node) in others {

@@ -48,6 +48,9 @@ impl Disk {
     }
 
     async fn extend(self: &Arc<Self>, data_blocks: u64) -> io::Result<()> {
+        if self.awaits_upgrade() {
+            return Err(io::Error::other("the cluster has not finished its upgrade"));
+        }
         if data_blocks > self.capacity().await? {
             let mib = data_blocks / ((1 << 20) / BLOCK_SIZE as u64);
             return Err(io::Error::other(format!(

@@ -11,8 +11,9 @@
 use super::{Disk, summary, write_label};
 use crate::api::BlockDevice;
 use crate::format::halves::COPIES;
+use crate::format::legacy::upgrade_labels;
 use crate::format::scrub::ScrubRecord;
-use crate::format::{Label, read_label_copy, upgrade_labels, write_zeros};
+use crate::format::{Label, read_label_copy, write_zeros};
 use crate::server::disk_core::{DiskCore, Plan};
 use crate::shell::devices::patient::PatientDevice;
 use cluster::Epoch;

@@ -79,10 +79,6 @@ impl Disk {
     /// Gives the disk its table, and keeps that complete. The caller may drop this future only
     /// together with the disk.
     pub(crate) async fn keep_summary(&self) {
-        if self.with(|core| core.is_offline) {
-            return;
-        }
-
         let save = async {
             if let Err(error) = self.save_regularly().await {
                 self.fault(&error);

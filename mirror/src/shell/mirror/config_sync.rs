@@ -24,7 +24,7 @@ use crate::shell::devices::patient::Condition;
 use crate::shell::disk::Disk;
 use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
-use cluster::config::{Class, Config, Level};
+use cluster::config::{Class, Config};
 use cluster::node::StorePosition;
 use cluster::{BoxFuture, Cluster, DiskId, MirrorId, NodeId, VecSet, View, watch};
 use parking_lot::Mutex;
@@ -64,16 +64,10 @@ impl Carriers {
     }
 
     /// The request that makes these disks of a node carry a change.
-    pub(crate) fn request(
-        self,
-        config: &Config,
-        newest: MirrorId,
-        position: Option<u64>,
-    ) -> Request {
-        if self == Carriers::Flash && config.level >= Level::MACHINES {
-            Request::KnowsOnFlash(newest, position)
-        } else {
-            Request::Knows(newest, position)
+    pub(crate) fn request(self, newest: MirrorId, position: Option<u64>) -> Request {
+        match self {
+            Carriers::All => Request::Knows(newest, position),
+            Carriers::Flash => Request::KnowsOnFlash(newest, position),
         }
     }
 }
@@ -260,10 +254,7 @@ pub(crate) async fn on_all_disks(client: &Client, carriers: Carriers) {
     let config = client.cluster.view().borrow().config.clone();
     let position = client.cluster.position();
     let carried = Notify::new();
-    let others = config
-        .up()
-        .into_iter()
-        .filter(|node| *node != client.me && config.level >= Level::REVISIONS);
+    let others = config.up().into_iter().filter(|node| *node != client.me);
     let waits = others.chain([client.me]).map(|node| -> BoxFuture<'_, ()> {
         let carried = &carried;
         Box::pin(async move {
@@ -297,13 +288,11 @@ async fn on_disks_of(client: &Client, node: NodeId, carriers: Carriers, position
                 config.epoch,
                 node,
                 DiskId(0),
-                carriers.request(&config, MirrorId(0), Some(position)),
+                carriers.request(MirrorId(0), Some(position)),
             )
             .await
         {
             Some((Reply::Index(disks), _)) => return disks,
-            // Version 0.2.0 replies at once.
-            Some((Reply::Written, _)) => return 0,
             _ => client.pause(config.epoch).await,
         }
     }

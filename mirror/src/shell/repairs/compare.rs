@@ -16,7 +16,7 @@ use crate::shell::client::Client;
 use crate::shell::mirror::config_sync;
 use crate::shell::server::Server;
 use crate::shell::tasks::parallel;
-use cluster::config::{Comparison, Level, PoolCommand, RollbackCommand};
+use cluster::config::{Comparison, PoolCommand, RollbackCommand};
 use cluster::{BoxFuture, Command, DiskId, Epoch, NodeId, ProposeError, View};
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(20);
 /// Compares the disks. A finding begins a newer epoch, and this call then never returns.
 pub(crate) async fn compare_disks(client: &Client, view: &View) {
     let disks = client.server.disks();
-    if view.config.level < Level::MACHINES || client.server.is_offline() {
+    if client.server.is_offline() {
         return;
     }
 

@@ -13,7 +13,6 @@ use crate::repairs::verdict::{Evidence, Verdict};
 use crate::shell::client::Client;
 use crate::shell::client::inquiry::Inquiry;
 use crate::shell::repairs::fingerprints;
-use cluster::config::Level;
 use cluster::{BlockNo, DiskId, MirrorId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -163,11 +162,6 @@ impl Inquiry<'_> {
         region: u32,
         depth: InspectionDepth,
     ) -> Option<(Option<Fingerprint>, Vec<u32>)> {
-        // Without a fingerprint, the caller compares the tags themselves.
-        if self.view.config.level < Level::SECTORS {
-            return Some((None, Vec::new()));
-        }
-
         let request = Request::Inspect {
             mirror: self.mirror,
             region,

@@ -6,7 +6,6 @@ use crate::format::summary::Fingerprint;
 use crate::message::{Reply, Request};
 use crate::shell::client::{Client, Source};
 use crate::shell::server::Copy;
-use cluster::config::Level;
 use cluster::{DiskId, MirrorId, View};
 
 /// The most regions in one reply.
@@ -36,10 +35,6 @@ pub(in crate::shell) async fn of_source(
     region: u32,
     count: u32,
 ) -> Vec<Option<Fingerprint>> {
-    if view.config.level < Level::MACHINES {
-        return Vec::new();
-    }
-
     let request = Request::Fingerprints {
         mirror,
         region,

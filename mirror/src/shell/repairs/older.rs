@@ -7,15 +7,14 @@
 //! Invariant: only [`Inquiry::accept_older`] makes an older version readable.
 
 use crate::api::Version;
-use crate::message::{Change, Damage, FoundBlock, READ_BLOCKS_MAX, Reply, Request};
+use crate::message::{Damage, FoundBlock, READ_BLOCKS_MAX, Reply, Request};
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
 use crate::server::disk_core::Lookup;
 use crate::shell::client::inquiry::{Inquiry, Reader, Replacement};
 use crate::shell::disk::Faulted;
 use crate::shell::server::Copy;
 use bytes::Bytes;
-use cluster::config::Level;
-use cluster::{DiskId, Epoch};
+use cluster::DiskId;
 
 /// Answers `Request::ReadOlder`.
 pub(in crate::shell) async fn answer(
@@ -90,9 +89,7 @@ impl Inquiry<'_> {
         let mirror = self.mirror;
         let request = |blocks| Request::ReadOlder { mirror, blocks };
         for disk in self.view.config.in_sync_disks(mirror) {
-            if self.may_keep_older(disk, &kept).await? {
-                self.read_from(disk, &mut kept, &|_| true, &request).await;
-            }
+            self.read_from(disk, &mut kept, &|_| true, &request).await;
         }
 
         let mut versions = Vec::new();
@@ -112,30 +109,6 @@ impl Inquiry<'_> {
             }
         }
         Some(versions)
-    }
-
-    /// Whether a disk may keep an older version of one of these lost blocks. Amid an upgrade, only
-    /// the way in which its node reports their markers shows that it understands `ReadOlder`.
-    async fn may_keep_older(&self, disk: DiskId, lost: &[Evidence]) -> Option<bool> {
-        if self.view.config.level >= Level::SECTORS {
-            return Some(true);
-        }
-
-        for block in lost {
-            let request = Request::Changed {
-                mirror: self.mirror,
-                first: block.index,
-                count: 1,
-                since: Epoch(0),
-            };
-            let (Reply::Changed(changes), _) = self.ask(disk, request).await? else {
-                return None;
-            };
-            if changes.iter().any(Change::is_explicit_damage) {
-                return Some(true);
-            }
-        }
-        Some(false)
     }
 
     /// Gives the staying copies the older versions that only the going ones have. `None` if the

@@ -117,6 +117,10 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: b
         let last_recovery = disk.with(|core| core.label().epoch);
         let needs_scrub = view.config.older_copies.needs_scrub(id, last_recovery);
         let note = async {
+            // No member writes before this recovery has ended.
+            if !disk.upgrade().await {
+                return false;
+            }
             if needs_scrub && !disk.restart_scrub().await {
                 return false;
             }

@@ -1,5 +1,5 @@
 //! Tells the requests of resyncs from those of programs, and passes both through the disk's
-//! governor. The source judges by its own configuration, so this also paces older nodes.
+//! governor. The source judges by its own configuration.
 
 use super::Server;
 use crate::message::Request;

@@ -41,7 +41,7 @@ impl Work<'_> {
         Some(writes)
     }
 
-    /// Reads the same blocks from the copy here. This node knows its own requests at each level.
+    /// Reads the same blocks from the copy here.
     async fn read_own(
         &self,
         blocks: &[Evidence],
