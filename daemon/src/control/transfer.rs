@@ -22,7 +22,8 @@ pub enum Order {
         /// The part to compare.
         scope: Scope,
     },
-    /// Write a stream to the socket that comes with this request.
+    /// Like `SendSteps`, without exclusions.
+    // Window rc.4: its `pulsar send` gives this order.
     Send {
         /// The file system.
         fs: String,
@@ -118,7 +119,8 @@ pub enum Order {
     },
     /// Report the roles of all file systems.
     Roles,
-    /// Like `Send`, with version 2 of the stream.
+    /// Write a stream to the socket that comes with this request. The answer is a warning, or
+    /// empty.
     SendSteps {
         /// The file system.
         fs: String,

@@ -4,7 +4,7 @@
 //! options or commands.
 
 use fs::transfer::step::Wants;
-use node::failure::{Cause, Context, Failure, Outcome};
+use node::failure::{Cause, Context, Failure, Outcome, bail};
 use node::report::names::show_name;
 use node::report::preview::TargetPreview;
 use node::report::transfer::TargetReport;
@@ -197,8 +197,15 @@ impl Link {
         command
     }
 
+    /// Asks the target what it has. All work with a target begins here.
     pub(super) async fn state(&self) -> Outcome<TargetReport> {
-        read_report(&listen(self.receiver(&["--state", "--json"]), STATE_TIME_MAX).await?)
+        let printed = listen(self.receiver(&["--state", "--json"]), STATE_TIME_MAX).await?;
+        let report: TargetReport = read_report(&printed)?;
+        // This field has come with 1.0.0-rc.4.
+        if !report.keeps_when_torn {
+            bail!("its pulsar is older than 1.0.0-rc.4; upgrade pulsar on the target");
+        }
+        Ok(report)
     }
 
     pub(super) async fn lacks(&self) -> Outcome<Wants> {

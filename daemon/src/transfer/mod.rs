@@ -282,10 +282,12 @@ impl Commands {
                 position,
             } => {
                 let fs = open(fs).await?;
-                let stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
-                fs.send(&stream, socket(fd)?, Duration::MAX, meter)
-                    .await
-                    .map(|_| Answer::done(""))
+                let request = Request {
+                    skipped: *position,
+                    ..Request::default()
+                };
+                let stream = fs.stream(from.as_deref(), to, scope.clone(), request)?;
+                fs.send_by_hand(&stream, socket(fd)?, meter).await
             }
             Order::SendSteps {
                 fs,
@@ -299,14 +301,13 @@ impl Commands {
                     exclude: [exclude.clone(), exclude.clone()],
                     ..Header::default()
                 };
-                let mut stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
-                stream.steps = Some(Request {
+                let request = Request {
                     header,
+                    skipped: *position,
                     ..Request::default()
-                });
-                fs.send(&stream, socket(fd)?, Duration::MAX, meter)
-                    .await
-                    .map(|_| Answer::done(""))
+                };
+                let stream = fs.stream(from.as_deref(), to, scope.clone(), request)?;
+                fs.send_by_hand(&stream, socket(fd)?, meter).await
             }
             Order::Verify { fs, target } => report(TransferReport::Verified(
                 Box::pin(self.verify_now(&open(fs).await?, target, meter)).await?,

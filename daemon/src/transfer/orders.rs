@@ -9,7 +9,7 @@
 
 use super::link::Link;
 use super::preview::Sides;
-use super::run::{NEEDS_STAGING, Trigger, reads_steps};
+use super::run::Trigger;
 use super::trial::Pair;
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
@@ -322,23 +322,12 @@ impl Commands {
         let mut report = link.state().await?;
         fs.require_mounted(&link.address.to_string(), &report)?;
         let misfit = fs.forget_misfits(&mut report, &dir_of(options)).await?;
-        if !reads_steps(&report) && (start == Start::Adopt || !options.exclude.is_empty()) {
-            bail!("{NEEDS_STAGING}");
-        }
 
         let advise =
             |why: String| Vec::from_iter([why].into_iter().chain(misfit.clone())).join(". ");
-        // An older receiver would overwrite the files of a foreign copy.
-        let may_be_foreign = start == Start::Reverse || wish.discards && report.knows_previews;
-        if !may_be_foreign
-            && let Err(why) = fs.judge(&report, |pair| pair.check_origin().map_err(advise))
-        {
-            let upgrade = if report.knows_previews {
-                ""
-            } else {
-                ". That needs an upgrade of pulsar on the target"
-            };
-            bail!("{why}{upgrade}");
+        let may_be_foreign = start == Start::Reverse || wish.discards;
+        if !may_be_foreign {
+            fs.judge(&report, |pair| pair.check_origin().map_err(advise))?;
         }
 
         fs.judge(&report, |pair| {

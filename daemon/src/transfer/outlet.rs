@@ -2,7 +2,7 @@
 //!
 //! The receiver of a replication gives up after a minute of silence, but a source can wait longer
 //! for bad sectors. So the writer holds the last bytes back, and spends them one at a time during a
-//! pause. No record could do that, because each one of version 1 counts for the position.
+//! pause. No step could do that, because the receiver knows none for this purpose.
 //!
 //! Invariant: the bytes of a stream do not depend on its pauses.
 //!

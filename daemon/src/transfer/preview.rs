@@ -52,14 +52,12 @@ fn name_services(there: &TargetPreview, lead: &str) -> Option<String> {
 }
 
 /// Says what a forced stream does with the changes of its target.
-fn describe_undoing(has_base: bool, there: &TargetPreview) -> String {
-    let fate = if !has_base {
+fn describe_undoing(has_base: bool) -> String {
+    let fate = if has_base {
+        "A snapshot there keeps them until you delete it."
+    } else {
         "It lacks the snapshot of the last run, so the replaced files move to \
          .pulsar-receive/aside."
-    } else if there.changes.is_none() {
-        "A snapshot there keeps them, but an older pulsar keeps that for only 14 days."
-    } else {
-        "A snapshot there keeps them until you delete it."
     };
     format!("This UNDOES the changes there. {fate}")
 }
@@ -76,9 +74,6 @@ impl Sides<'_> {
     }
 
     async fn ask_target(&self, common: Option<&Snapshot>) -> Outcome<TargetPreview> {
-        if !self.report.knows_previews {
-            return Ok(TargetPreview::default());
-        }
         self.meter.set("counting the changes of the target", 0, 0);
         self.link
             .preview(common.map(|common| hex(&common.title.uuid)))
@@ -147,7 +142,7 @@ impl Sides<'_> {
 
         let mut lines = vec![both];
         if undoes_work {
-            lines.push(describe_undoing(self.target_keeps(&common), &there));
+            lines.push(describe_undoing(self.target_keeps(&common)));
         } else if self.has_work(&there) {
             lines.push("The changes there arrive here first.".into());
         }
@@ -189,7 +184,7 @@ impl Sides<'_> {
         }
 
         let changes = describe(&self.link.address.to_string(), there.changes.as_ref());
-        let mut lines = vec![changes, describe_undoing(self.target_keeps(common), &there)];
+        let mut lines = vec![changes, describe_undoing(self.target_keeps(common))];
         lines.extend(name_services(&there, "These services use the files"));
         Ok(lines)
     }
@@ -212,7 +207,7 @@ impl Sides<'_> {
         let follows_loss = self.fs.has_lost_base(self.report, self.dir).await;
         let deletes = deletes_remains(self.report, trigger);
         let keeps_all = follows_loss && trigger != Trigger::Discard && !deletes;
-        let fate = if keeps_all || is_foreign && self.report.knows_previews {
+        let fate = if keeps_all || is_foreign {
             "All files that differ, or that the source lacks, move to .pulsar-receive/aside."
         } else if deletes {
             "A broken run has left it incomplete, so this DELETES all that differs from the source."
@@ -349,16 +344,5 @@ impl Commands {
         } else {
             sides.run(Trigger::Repair).await.context(what)
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_target_promises_only_14_days() {
-        let older = TargetPreview::default();
-        assert!(describe_undoing(true, &older).contains("only 14 days"));
     }
 }

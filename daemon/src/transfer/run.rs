@@ -41,9 +41,6 @@ pub(super) const COPY_BACK: &str =
 const DISCARDS: &str = "'pulsar replicate verify --repair --discard' overwrites them instead";
 /// The way to go on without any deletion.
 const KEEPS: &str = "'pulsar replicate verify --repair' moves them aside instead";
-/// The refusal for a target that reads only version 1.
-pub(super) const NEEDS_STAGING: &str =
-    "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
 
 /// Why a run begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,10 +157,6 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     }
 }
 
-pub(super) fn reads_steps(target: &TargetReport) -> bool {
-    target.versions.contains(&2)
-}
-
 /// Whether a run gives up a partial stream. A first stream can hold the work of weeks, so it stays
 /// unless it cannot end.
 fn gives_up(own: &Snapshots, partial: &PartialStream, trigger: Trigger) -> bool {
@@ -260,7 +253,7 @@ impl Opened {
 pub(super) fn deletes_remains(target: &TargetReport, trigger: Trigger) -> bool {
     let is_broken = target.partial.as_ref().is_some_and(|own| !own.is_staged);
     let is_torn = (target.is_torn || is_broken) && target.current.is_some();
-    is_torn && (trigger == Trigger::Force || !target.keeps_when_torn)
+    is_torn && trigger == Trigger::Force
 }
 
 fn is_current(snapshot: &Snapshot, target: &TargetReport) -> bool {
@@ -426,7 +419,7 @@ impl Runner<'_> {
         self.fs.delete(unneeded.into_iter()).await
     }
 
-    /// A stream in the newest version that the target reads. It mends these lacks.
+    /// A stream that mends these lacks.
     fn stream(
         &self,
         report: &TargetReport,
@@ -444,11 +437,11 @@ impl Runner<'_> {
             exclude: [report.exclude.clone(), self.options.exclude.clone()],
             ..Header::default()
         };
-        let steps = reads_steps(report).then_some(Request {
+        let request = Request {
             header,
             lacks,
             ..Request::default()
-        });
+        };
         Stream {
             from,
             to,
@@ -456,24 +449,18 @@ impl Runner<'_> {
                 dir: self.options.dir.clone(),
                 only: None,
             },
-            position: 0,
-            steps,
+            request,
         }
     }
 
     async fn send(&self, course: &mut RunProgress, stream: &Stream) -> Outcome<()> {
         let began = Instant::now();
         let every_s = self.replica.every.to_string();
-        let mut options = vec!["--json"];
+        let mut options = vec!["--json", "--every-s", &every_s];
         if self.trigger == Trigger::Force {
             options.push("--force");
         }
-        if course.report.knows_previews {
-            options.extend(["--every-s", &every_s]);
-        }
-        if let Some(place) = &course.report.place
-            && place.checks_mount
-        {
+        if let Some(place) = &course.report.place {
             match place.kind() {
                 TargetPlace::Plain => {}
                 TargetPlace::Inner => options.extend(["--expect", "inner"]),
@@ -492,9 +479,9 @@ impl Runner<'_> {
             sent
         };
 
-        let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
+        let (sent, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
         self.meter.wait_for_target(false);
-        course.run.bytes += bytes;
+        course.run.bytes += sent.bytes;
         course.run.seconds += began.elapsed().as_secs();
         if !printed.warnings.is_empty() {
             course.warnings.push(printed.warnings);
@@ -506,20 +493,10 @@ impl Runner<'_> {
     /// Sends changes, and records them as a further part of a run.
     async fn deliver(&self, course: &mut RunProgress, mut stream: Stream) -> Outcome<()> {
         let precautions = self.precautions(&course.report).await;
-        if let Some(steps) = &mut stream.steps {
-            steps.precautions = precautions;
-        }
+        stream.request.precautions = precautions;
         let deletes = course.report.is_torn && deletes_remains(&course.report, self.trigger);
         if precautions.keeping == Keeping::Differing && deletes {
-            if course.report.keeps_when_torn {
-                bail!(
-                    "--force would delete its files, but after the loss here {COPY_BACK}. {KEEPS}"
-                );
-            }
-            bail!(
-                "a broken run has left it incomplete, so it cannot keep its old files; after the \
-                 loss here {COPY_BACK}. {DISCARDS}"
-            );
+            bail!("--force would delete its files, but after the loss here {COPY_BACK}. {KEEPS}");
         }
 
         let sent = self.send(course, &stream).await;
@@ -557,9 +534,7 @@ impl Runner<'_> {
         lacks: Lacks,
     ) -> Outcome<()> {
         let mut stream = self.stream(&course.report, None, with.clone(), lacks);
-        let Some(Request { header, .. }) = &mut stream.steps else {
-            bail!("{NEEDS_STAGING}")
-        };
+        let header = &mut stream.request.header;
         header.purpose = Purpose::Compare(how);
         if is_common {
             header.exclude[1] = course.report.exclude.clone();
@@ -635,29 +610,19 @@ impl Runner<'_> {
             return Ok(());
         };
 
-        if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.trigger) {
+        // Only an earlier release can continue a stream of version 1.
+        let is_old = partial.version != Some(2);
+        if is_old || gives_up(&self.fs.snapshots(), &partial, self.trigger) {
             let report = self.meter.on_target(self.link.drop_partial()).await?;
             course.report = self.accept(report).await?;
             return Ok(());
         }
 
         if let Plan::Resume(from, to, position) = self.plan(&course.report)? {
-            let stream = self.stream(
-                &course.report,
-                from,
-                to,
-                self.wants(&course.report).await?.lacks,
-            );
-            let steps = stream.steps.filter(|_| partial.version == Some(2));
-            self.deliver(
-                course,
-                Stream {
-                    position,
-                    steps,
-                    ..stream
-                },
-            )
-            .await?;
+            let lacks = self.wants(&course.report).await?.lacks;
+            let mut stream = self.stream(&course.report, from, to, lacks);
+            stream.request.skipped = position;
+            self.deliver(course, stream).await?;
         }
 
         Ok(())
@@ -681,12 +646,11 @@ impl Runner<'_> {
             common => Some(common?),
         };
 
-        // Version 1 does not tell which files it has skipped.
+        // A stream of version 1 has not told which files it has skipped.
         let is_unknown =
             report.has_gaps && report.flaws.skipped == 0 || wants.source != self.fs.uuid();
         let is_thorough = repairs || is_unknown || common.is_none();
-        let needs_comparison = reads_steps(report)
-            && (is_thorough || wants.lacks.values().any(|lack| lack.is_doubted));
+        let needs_comparison = is_thorough || wants.lacks.values().any(|lack| lack.is_doubted);
         let (with, is_common) = match common {
             Some(Some(common)) if needs_comparison => (common, true),
             Some(common) => return Ok((common, wants.lacks)),
@@ -712,12 +676,6 @@ impl Runner<'_> {
     /// Brings the target up to date, and sends what it finds missing.
     pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
         let mut course = self.begin().await?;
-        if !reads_steps(&course.report)
-            && (self.trigger.repairs() || self.options.exclude != Exclusions::default())
-        {
-            bail!("{NEEDS_STAGING}");
-        }
-
         Box::pin(self.end_partial(&mut course)).await?;
         for round in 0..ROUNDS_MAX {
             let (common, lacks) =

@@ -4,11 +4,11 @@ use super::outlet::Outlet;
 use super::{Meter, Opened};
 use cluster::config::{Origin, Snapshot, Work, is_within};
 use fs::transfer::record::{Path, Subject, Version};
-use fs::transfer::step::Header;
 use fs::transfer::{Difference, Request, Scope};
 use fs::{FileKind, FsError};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::normal_paths;
+use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::size::human;
 use node::report::transfer::{Change, DifferenceLine};
@@ -26,10 +26,15 @@ pub(super) struct Stream {
     pub(super) from: Option<Snapshot>,
     pub(super) to: Snapshot,
     pub(super) scope: Scope,
-    /// The number of records that the receiver has.
-    pub(super) position: u64,
-    /// The further parts of version 2. Without it, the stream has version 1.
-    pub(super) steps: Option<Request>,
+    /// The sender fills in the subject and the source of its header.
+    pub(super) request: Request,
+}
+
+/// What a stream has carried.
+pub(super) struct Sent {
+    pub(super) bytes: u64,
+    /// Whether it reports files that the source cannot read.
+    pub(super) has_gaps: bool,
 }
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
@@ -323,7 +328,7 @@ impl Opened {
         from: Option<&str>,
         to: &str,
         scope: Option<Scope>,
-        position: u64,
+        request: Request,
     ) -> Outcome<Stream> {
         let from = from.map(|name| self.named(name)).transpose()?;
         let to = self.named(to)?;
@@ -349,23 +354,38 @@ impl Opened {
             from,
             to,
             scope,
-            position,
-            steps: None,
+            request,
         })
     }
 
-    /// Writes a stream, and returns its size. The reader may take nothing for up to `patience`.
+    /// Writes the stream of `pulsar send`. The answer is a warning, or empty.
+    pub(super) async fn send_by_hand(
+        &self,
+        stream: &Stream,
+        to: impl AsyncWrite + Unpin,
+        meter: &Meter,
+    ) -> Outcome<Answer> {
+        if !self.send(stream, to, Duration::MAX, meter).await?.has_gaps {
+            return Ok(Answer::done(""));
+        }
+        Ok(Answer::done(format!(
+            "the stream lacks some files that {} cannot read; 'pulsar receive' names them",
+            self.name
+        )))
+    }
+
+    /// Writes a stream. The reader may take nothing for up to `patience`.
     pub(super) async fn send(
         &self,
         stream: &Stream,
         to: impl AsyncWrite + Unpin,
         patience: Duration,
         meter: &Meter,
-    ) -> Outcome<u64> {
+    ) -> Outcome<Sent> {
         let Stream {
             from,
             scope,
-            position,
+            request,
             ..
         } = stream;
         let mut holds = Vec::new();
@@ -391,29 +411,13 @@ impl Opened {
                 bytes => meter.set(&format!("{} sent", human(bytes)), done, total),
             };
             let sides = (from.as_ref(), &stream.to);
-            let sent = match &stream.steps {
-                Some(steps) => {
-                    let header = Header {
-                        subject,
-                        source: self.uuid(),
-                        ..steps.header.clone()
-                    };
-                    let request = Request {
-                        header,
-                        skipped: *position,
-                        ..steps.clone()
-                    };
-                    self.fs
-                        .send_steps(sides, scope, &request, &sink, &mut progress)
-                        .await
-                }
-                None => {
-                    self.fs
-                        .send(sides, scope, (subject, *position), &sink, &mut progress)
-                        .await
-                }
-            };
-            sent.map_err(|error| self.explain("send", error))
+            let mut request = request.clone();
+            request.header.subject = subject;
+            request.header.source = self.uuid();
+            let sent = self
+                .fs
+                .send_steps(sides, scope, &request, &sink, &mut progress);
+            sent.await.map_err(|error| self.explain("send", error))
         };
 
         let outlet = Outlet {
@@ -424,6 +428,8 @@ impl Opened {
             meter,
         };
         let writing = outlet.drain(batches);
-        tokio::try_join!(sending, writing).map(|_| written.load(Ordering::Relaxed))
+        let (has_gaps, _) = tokio::try_join!(sending, writing)?;
+        let bytes = written.load(Ordering::Relaxed);
+        Ok(Sent { bytes, has_gaps })
     }
 }

@@ -609,8 +609,6 @@ pub(super) struct Pair<'a> {
     stored: Frozen,
     /// The lacks of the target, if the stream can mend them.
     lacks: Option<&'a Lacks>,
-    /// Whether the comparison notes damage and goes on. A stream of version 1 cannot report it.
-    passes_damage: bool,
     precautions: Precautions,
     /// Whether the target changes its files while the stream arrives.
     is_in_place: bool,
@@ -648,7 +646,6 @@ impl<'a> Pair<'a> {
             older,
             stored: Frozen::new(live.shared_disk()),
             lacks: None,
-            passes_damage: false,
             precautions: Precautions::default(),
             is_in_place: false,
             whole: BTreeSet::new(),
@@ -708,7 +705,6 @@ impl<'a> Pair<'a> {
         progress: Progress<'_>,
     ) -> Result<Vec<Change>> {
         self.lacks = Some(lacks);
-        self.passes_damage = true;
         self.precautions = precautions;
         self.is_in_place = header.purpose == Purpose::InPlace;
         for (side, exclude) in self.sides.iter_mut().zip(&header.exclude) {
@@ -873,7 +869,7 @@ impl<'a> Pair<'a> {
     async fn compare(&mut self, ino: Ino, further: &mut BTreeSet<Ino>) -> Result<Option<Change>> {
         let ((old, old_names), is_unreadable) = match self.sides[0].named(ino).await {
             // The target gets such an inode anew.
-            Err(error) if error.is_damage() && self.passes_damage => (Default::default(), true),
+            Err(error) if error.is_damage() => (Default::default(), true),
             old => (old?, false),
         };
         let (new, new_names) = self.sides[1].named(ino).await?;
@@ -1087,7 +1083,6 @@ impl FileSystem {
         Box::pin(async move {
             let mut lines = Vec::new();
             let mut pair = Pair::open(self, from, to, scope).await?;
-            pair.passes_damage = true;
             let changes = pair.changes(progress).await?;
             lines.extend(pair.unreadable_lines(&changes));
 

@@ -1,4 +1,4 @@
-//! Writes the steps of version 2: those that take a copy to a snapshot and mend what it lacks, or
+//! Writes the steps of a stream: those that take a copy to a snapshot and mend what it lacks, or
 //! those that compare it with one.
 //!
 //! A stream of changes passes the changed directories three times:
@@ -13,25 +13,34 @@ use super::changes::{
     Change, Name, Pair, Piece, Precautions, Scope, Side, TOP, data_bytes, pieces,
 };
 use super::record::{Encoder, Facts, NewInode};
-use super::send::{BATCH_BYTES, INODE_BYTES, Sink, facts_of, new_inode};
 use super::step::{
     self, CHUNK_BYTES, Comparison, Entry, Fate, Header, Lacks, Purpose, StreamStep, Was, Way,
 };
 use crate::error::{FsError, Result};
-use crate::ops::FileSystem;
+use crate::ops::{FileSystem, Flags, xattr};
 use crate::snapshot::REQUEST_INODES;
-use crate::store::inode::{Ino, Inode};
+use crate::store::inode::{FileKind, Ino, Inode};
+use crate::store::transaction::Source;
 use crate::upkeep::check::Progress;
-use cluster::BoxFuture;
+use bytes::Bytes;
 use cluster::config::Snapshot;
+use cluster::{BLOCK_SIZE, BoxFuture};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use tokio::sync::mpsc;
 
-/// The sender passes its frames on after this much work. Checksums are small, and a receiver gives
-/// up on a silent source.
+/// An inode counts as this many bytes in the progress.
+const INODE_BYTES: u64 = BLOCK_SIZE as u64;
+/// The sender passes its frames on when it has this many bytes.
+const BATCH_BYTES: usize = 128 << 10;
+/// It also passes them on after this much work. Checksums are small, and a receiver gives up on a
+/// silent source.
 const BATCH_WORK: u64 = 16 << 20;
 /// The reason for a name that leads nowhere.
 const LOST_INODE: &str = "the snapshot has lost its inode";
+
+/// Takes the bytes of a stream.
+pub type Sink = mpsc::Sender<Vec<u8>>;
 
 /// The stream that a caller wants.
 #[derive(Clone, Debug, Default)]
@@ -56,6 +65,8 @@ struct Writer<'a> {
     passed: u64,
     total: u64,
     progress: Progress<'a>,
+    /// Whether some step was `Unreadable`.
+    has_gaps: bool,
 }
 
 fn entry_of(name: &Name, ino: Ino) -> Entry {
@@ -95,6 +106,67 @@ async fn preload(side: &Side<'_>, inodes: Vec<Ino>) {
                 .map(|ino| ino.block()),
         ))
         .await;
+}
+
+async fn new_inode(view: &FileSystem, inode: &Inode) -> Result<NewInode> {
+    let kind = inode.kind();
+    let target = if kind == FileKind::Symlink {
+        view.read_link(inode.ino).await?
+    } else {
+        Bytes::new()
+    };
+    Ok(NewInode {
+        kind,
+        rdev: inode.rdev,
+        target,
+    })
+}
+
+async fn facts_of(view: &FileSystem, inode: &Inode) -> Result<Facts> {
+    let xattrs = xattr::all(Source::disk(view.disk()), inode).await?;
+
+    // The pattern names every field, so that a new one does not compile until somebody has decided
+    // whether the second site needs it.
+    let Inode {
+        size,
+        mode,
+        uid,
+        gid,
+        atime,
+        mtime,
+        // These travel as `Flags` and as extended attributes.
+        flags: _,
+        attributes_inline: _,
+        attribute_block: _,
+        // Other records carry the device number, the contents and the names.
+        rdev: _,
+        body: _,
+        parents: _,
+        names: _,
+        overflow: _,
+        // The receiver's file system has its own values for these.
+        ino: _,
+        generation: _,
+        blocks: _,
+        ctime: _,
+        btime: _,
+        data_version: _,
+        subdirs: _,
+        links: _,
+        age: _,
+        project: _,
+        spare: _,
+    } = *inode;
+    Ok(Facts {
+        size,
+        mode: mode & 0o7777,
+        uid,
+        gid,
+        atime,
+        mtime,
+        flags: Flags::of(inode),
+        xattrs,
+    })
 }
 
 async fn was(side: &Side<'_>, ino: Ino, lacks: &Lacks) -> Result<Was> {
@@ -164,7 +236,9 @@ impl Writer<'_> {
         for step in self.way.tell() {
             self.encoder.add(&step);
         }
+        self.has_gaps |= matches!(step, StreamStep::Unreadable(..));
         if !self.encoder.add(&step) {
+            self.has_gaps = true;
             self.encoder.add(&StreamStep::Unreadable(
                 step.entry().cloned().unwrap_or_default(),
                 "its attributes are too large".into(),
@@ -612,11 +686,24 @@ fn announce(header: &mut Header, pair: &Pair<'_>, changes: &[Change]) {
 }
 
 impl FileSystem {
-    /// Writes a stream of version 2 from one snapshot, or from nothing, to another. A comparison
-    /// needs only the second one.
+    /// The work of a whole stream, or 0 if nobody knows it.
+    async fn size_of(&self, scope: &Scope) -> Result<u64> {
+        if !scope.dir.0.is_empty() {
+            return Ok(0);
+        }
+        Ok(self
+            .disk()
+            .usage()
+            .await
+            .map(|usage| (usage.blocks - usage.free - usage.free_away) * INODE_BYTES)?)
+    }
+
+    /// Writes a stream from one snapshot, or from nothing, to another. A comparison needs only the
+    /// second one. Returns whether the stream reports something as unreadable.
     ///
     /// # Errors
-    /// Those of [`FileSystem::send`].
+    /// `Interrupted` if the sink closes; `Invalid` if the stream has fewer steps than the receiver;
+    /// those of `diff`.
     pub fn send_steps<'a>(
         &'a self,
         (from, to): (Option<&'a Snapshot>, &'a Snapshot),
@@ -629,7 +716,7 @@ impl FileSystem {
         }: &'a Request,
         sink: &'a Sink,
         progress: Progress<'a>,
-    ) -> BoxFuture<'a, Result<()>> {
+    ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let how = if let Purpose::Compare(how) = header.purpose {
                 Some(how)
@@ -668,6 +755,7 @@ impl FileSystem {
                 passed: 0,
                 total,
                 progress,
+                has_gaps: false,
             };
 
             if let Some((pair, changes)) = &changed {
@@ -693,7 +781,8 @@ impl FileSystem {
             self.require_snapshots(&Vec::from_iter(
                 from.into_iter().chain([to]).map(|snapshot| snapshot.number),
             ))?;
-            writer.add(StreamStep::End).await
+            writer.add(StreamStep::End).await?;
+            Ok(writer.has_gaps)
         })
     }
 }

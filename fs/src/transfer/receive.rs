@@ -7,8 +7,8 @@
 //! - Two receivers never work in one target.
 //!
 //! - `stage` keeps a stream apart until its end, and then runs the last step.
-//! - `effect` applies the steps of version 2, and `tree` the records of version 1. `facts` sets the
-//!   attributes for both.
+//! - `effect` applies the steps of version 2, and `legacy` the records of version 1. `tree` has the
+//!   system calls for both, and `facts` sets the attributes.
 //! - `compare` finds what a copy lacks. `marker` shows that a plain copy is incomplete.
 //! - `faults` recognizes damage at the target, and `successors` deals with that at the source.
 //!
@@ -19,12 +19,13 @@ mod cursor;
 mod effect;
 mod facts;
 mod faults;
+mod legacy;
 mod marker;
 mod stage;
 mod successors;
 mod tree;
 
-use crate::transfer::record::{self, Beginning, Decoder, Record, StreamError, Subject, Version};
+use crate::transfer::record::{self, Beginning, Decoder, StreamError, Subject, Version};
 use crate::transfer::step::{Header, Note, Purpose};
 use crate::transfer::{Exclusions, OWN_DIRECTORY};
 use rustix::fs::{FlockOperation, Mode, OFlags};
@@ -36,8 +37,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
-use tokio::time::Instant;
-use tree::{DIRECTORY, Tree};
+use tree::DIRECTORY;
 
 pub use effect::Tally;
 pub use facts::Refused;
@@ -129,6 +129,7 @@ impl Partial {
             .as_ref()
             .map(|from| format!(" --from {}", from.name))
             .unwrap_or_default();
+        // Window rc.4: its `send` writes version 1 without this option.
         let format = if self.version > 1 { " --format 2" } else { "" };
         format!(
             "pulsar send FS@{}{from}{format} --resume {}",
@@ -638,9 +639,14 @@ impl<'a> Target<'a> {
             if !may_drop {
                 let name = &partial.subject.to.name;
                 let command = partial.command();
+                let sender = if partial.version < *version {
+                    " of 1.0.0-rc.4, which has begun it in version 1"
+                } else {
+                    ""
+                };
                 let text = format!(
-                    "it has a part of {name}; finish that with '{command}', or drop it with \
-                     'pulsar receive --drop'"
+                    "it has a part of {name}; finish that with '{command}'{sender}, or drop it \
+                     with 'pulsar receive --drop'"
                 );
                 return Err(ReceiveError::Mismatch(text));
             }
@@ -754,63 +760,6 @@ impl<'a> Target<'a> {
         } else {
             self.drop_run()
         }
-    }
-
-    /// Applies a stream of version 1 in place.
-    fn receive(
-        &mut self,
-        stream: &mut Decoder<impl Read>,
-        subject: &Subject,
-        skipped: u64,
-    ) -> Result<Omissions> {
-        let mut position = self
-            .state
-            .running
-            .as_ref()
-            .map_or(0, |(_, position)| *position);
-
-        // The last step of a staged stream must not stop halfway.
-        let skips = self.state.run.is_some() || !self.state.tally.lacks.is_empty();
-        if self.state.running.is_none() {
-            self.clear(STAGING)?;
-        }
-
-        let mut tree = Tree::new(&self.root, &self.own, STAGING).map_err(cannot("write in it"))?;
-        let mut saved = self.store(subject, position)?;
-        for number in skipped.. {
-            let record = match stream.record() {
-                Ok(Record::End) => break,
-                Ok(record) => record,
-                Err(error) => return self.store(subject, position).and(Err(error.into())),
-            };
-            if number == position {
-                match tree.apply(&record) {
-                    Err(why @ ReceiveError::File(..))
-                        if self.may_skip
-                            || ((skips || self.state.has_gaps) && !tree.would_drop(&record)) =>
-                    {
-                        if !std::mem::replace(&mut self.state.has_gaps, true) {
-                            saved = self.store(subject, position)?;
-                        }
-                        tree.skip(&record, &why)?;
-                    }
-                    applied => applied?,
-                }
-
-                position += 1;
-                if record == Record::Barrier || saved.elapsed() >= self.save_every {
-                    saved = self.store(subject, position)?;
-                }
-            }
-        }
-
-        self.store(subject, position)?;
-        Ok(tree.omissions)
-    }
-
-    fn store(&mut self, subject: &Subject, position: u64) -> Result<Instant> {
-        self.state.running = Some((subject.clone(), position));
-        self.save().map(|()| Instant::now())
     }
 
     /// Records that the target has a snapshot of a directory of the source.

@@ -1,5 +1,6 @@
-use super::record::{Decoder, Path, Record, StreamError, Subject, Version};
-use super::{Difference, Scope};
+use super::record::{Decoder, Path, StreamError, Subject, Version};
+use super::step::{Header, StreamStep};
+use super::{Difference, Request, Scope};
 use crate::ops::Detail;
 use crate::ops::Flags;
 use crate::ops::data::{Allocate, At, Payload};
@@ -135,8 +136,16 @@ impl Fixture {
             is_replica: false,
         };
         let (sink, mut batches) = tokio::sync::mpsc::channel(1 << 20);
+        let request = Request {
+            header: Header {
+                subject,
+                ..Header::default()
+            },
+            skipped,
+            ..Request::default()
+        };
         self.fs
-            .send(sides, scope, (subject, skipped), &sink, &mut |_, _, _| {})
+            .send_steps(sides, scope, &request, &sink, &mut |_, _, _| {})
             .await?;
         Ok(std::iter::from_fn(|| batches.try_recv().ok())
             .flatten()
@@ -311,10 +320,10 @@ impl Fixture {
     }
 }
 
-pub(crate) fn records(stream: &[u8]) -> Result<Vec<Record>, StreamError> {
-    let (mut decoder, ..) = Decoder::open(stream)?;
-    std::iter::repeat_with(|| decoder.record())
-        .take_while(|record| !matches!(record, Ok(Record::End)))
+fn steps(stream: &[u8]) -> Result<Vec<StreamStep>, StreamError> {
+    let (mut decoder, ..) = Decoder::begin(stream)?;
+    std::iter::repeat_with(|| decoder.step())
+        .take_while(|step| !matches!(step, Ok(StreamStep::End)))
         .collect()
 }
 
@@ -392,12 +401,12 @@ async fn an_increment_carries_only_changed_blocks() {
         .try_stream((Some(&first), &f.snap()), &Scope::default(), 0)
         .await
         .unwrap();
-    let ranges = records(&stream)
+    let ranges = steps(&stream)
         .unwrap()
         .into_iter()
-        .filter_map(|record| match record {
-            Record::Write(_, at, bytes) => Some(("write", at, bytes.len() as u64)),
-            Record::Punch(_, at, len) => Some(("punch", at, len)),
+        .filter_map(|step| match step {
+            StreamStep::Write(_, at, bytes) => Some(("write", at, bytes.len() as u64)),
+            StreamStep::Punch(_, at, len) => Some(("punch", at, len)),
             _ => None,
         });
 
@@ -439,14 +448,13 @@ async fn every_damaged_byte_stops_a_stream() {
         .try_stream((None, &f.snap()), &Scope::default(), 0)
         .await
         .unwrap();
-    assert_eq!(records(&stream).unwrap().len(), 4);
+    assert_eq!(steps(&stream).unwrap().len(), 4);
 
     for at in 0..stream.len() {
         let mut damaged = stream.clone();
         damaged[at] ^= 1;
         assert!(
-            records(&damaged).is_err()
-                && matches!(records(&stream[..at]), Err(StreamError::CutOff(_))),
+            steps(&damaged).is_err() && matches!(steps(&stream[..at]), Err(StreamError::CutOff(_))),
             "byte {at}"
         );
     }

@@ -256,3 +256,28 @@ async fn only_members_upgrade_their_disks() {
     let features = read_label(&device).await.unwrap().features;
     assert_eq!(features, FEATURES_OF_MEMBERS | FEATURE_SUMMARY);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_offline_repair_sets_no_feature() {
+    let world = World::formatted(1, 1, 1, BLOCKS).await;
+    let device = &world.disks[&1];
+    make_old(device).await;
+    let options = MirrorOptions {
+        is_offline: true,
+        ..MirrorOptions::default()
+    };
+    let disk: Arc<dyn BlockDevice> = Arc::new(device.clone());
+    let cluster = world.group.node(NodeId(1));
+    let started = Mirror::start(cluster, vec![(DiskId(1), disk)], options);
+    let mirror = started.await.unwrap();
+
+    let mirrors = mirror.mirrors();
+    let written = mirrors.submit(M, group(vec![write(1, 1)]));
+    within(60, written).await.unwrap();
+    tokio::time::sleep(A_WHILE).await;
+    mirror.shutdown().await;
+
+    let label = read_label(device).await.unwrap();
+    assert!(label.tail_sequence > 1, "the log has gone home");
+    assert_eq!(label.features, 0);
+}

@@ -318,6 +318,7 @@ pub struct PlaceReport {
     /// The file system, if it is one of Pulsar.
     pub site: Option<SiteReport>,
     /// Whether the receiver takes `--expect`.
+    // Window rc.4: its replication passes that option only with this.
     pub checks_mount: bool,
 }
 

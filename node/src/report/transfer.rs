@@ -140,6 +140,7 @@ pub struct TargetReport {
     #[serde(default)]
     pub has_gaps: bool,
     /// The versions of the stream that it reads. A target that reads only version 1 may omit them.
+    // Window rc.4: its replication falls back to version 1 without this.
     #[serde(default)]
     pub versions: Vec<u32>,
     /// How the copy falls short of its snapshot.
@@ -163,6 +164,7 @@ pub struct TargetReport {
     pub place: Option<super::replicas::PlaceReport>,
     /// Whether the receiver takes `--every-s` and `--preview`, and keeps what a stream replaces in
     /// the copy of another file system.
+    // Window rc.4: its replication asks for no preview without this.
     #[serde(default)]
     pub knows_previews: bool,
     /// The identity of the file system that has filled it, if a stream has told that.
@@ -171,8 +173,8 @@ pub struct TargetReport {
     /// The time of its current snapshot, in seconds since 1970.
     #[serde(default)]
     pub as_of: Option<u64>,
-    /// Whether it moves files aside even while it is torn, unless the stream is forced. Older
-    /// versions delete them then.
+    /// Whether it moves files aside even while it is torn, unless the stream is forced. A source
+    /// refuses a target without this, because that is older than 1.0.0-rc.4.
     #[serde(default)]
     pub keeps_when_torn: bool,
 }

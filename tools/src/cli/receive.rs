@@ -628,10 +628,7 @@ fn receive(
     let purpose = &mut beginning.header.purpose;
     patience.set(subject.is_replica.then_some(SILENCE_MAX_MS));
 
-    // The replication of an older source has no other way to ask for that.
-    if *purpose == Purpose::Stage
-        && (*in_place || *force && subject.is_replica && beginning.version == 1)
-    {
+    if *purpose == Purpose::Stage && *in_place {
         *purpose = Purpose::InPlace;
     }
 

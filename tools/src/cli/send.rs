@@ -40,13 +40,12 @@ pub(super) struct SendArgs {
         hide_default_value = true
     )]
     resume: u64,
-    /// Leave out a path like /scratch, or each name like '*.tmp'. It can be repeated, and needs
-    /// version 2
+    /// Leave out a path like /scratch, or each name like '*.tmp'. It can be repeated
     #[arg(long, value_name = "PATTERN")]
     exclude: Vec<String>,
-    /// The version of the stream. Each receiver reads 1. With 2, it also notices changed files
-    /// [default: 1, or 2 with --exclude]
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..=2))]
+    /// Has no effect, because each stream has version 2
+    // Window rc.4: its manual recommends this option.
+    #[arg(long, hide = true, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..=2))]
     format: Option<u32>,
 }
 
@@ -96,13 +95,13 @@ pub(super) fn ask_text(client: &Client, order: Order) -> Outcome<String> {
     expect_answer!(ask(client, order)?, Answer::Done { text } => Ok(text))
 }
 
-/// Orders a stream, and lets `read` take it. If the daemon fails, its reason counts, because the
-/// reader sees only a cut.
-pub(super) fn with_stream<T>(
+/// Orders a stream, lets `read` take it, and returns the daemon's answer. If the daemon fails, its
+/// reason counts, because the reader sees only a cut.
+fn with_stream<T>(
     client: &Client,
     order: Order,
     read: impl FnOnce(&UnixStream) -> Outcome<T>,
-) -> Outcome<T> {
+) -> Outcome<Answer> {
     let (own, theirs) = UnixStream::pair().context(|| "cannot create a socket".into())?;
     std::thread::scope(|scope| {
         let sender = std::thread::Builder::new().spawn_scoped(scope, || {
@@ -122,7 +121,7 @@ pub(super) fn with_stream<T>(
             Err(failure) if read.is_ok() || failure.cause != Some(Cause::ReaderGone) => {
                 Err(failure)
             }
-            _ => read,
+            sent => read.and(sent),
         }
     })
 }
@@ -140,7 +139,7 @@ pub(super) fn run(place: &DaemonChoice, args: SendArgs) -> Outcome<u8> {
         dir,
         resume: position,
         exclude,
-        format,
+        format: _,
     } = args;
     let from = from
         .map(|from| snapshot_names::within(&fs, &from))
@@ -150,25 +149,15 @@ pub(super) fn run(place: &DaemonChoice, args: SendArgs) -> Outcome<u8> {
         .transpose()?
         .map(|dir| Scope { dir, only: None });
     let usage = |text: String| Failure::new(text).code(EXIT_USAGE);
-    let order = match (format, exclude.is_empty()) {
-        (None | Some(1), true) => Order::Send {
-            fs,
-            from,
-            to,
-            scope,
-            position,
-        },
-        (Some(1), false) => return Err(usage("--exclude needs --format 2".into())),
-        _ => Order::SendSteps {
-            fs,
-            sides: (from, to),
-            scope,
-            exclude: Exclusions::new(&exclude).map_err(usage)?,
-            position,
-        },
+    let order = Order::SendSteps {
+        fs,
+        sides: (from, to),
+        scope,
+        exclude: Exclusions::new(&exclude).map_err(usage)?,
+        position,
     };
 
-    with_stream(&place.client()?, order, |stream| {
+    let answer = with_stream(&place.client()?, order, |stream| {
         // The standard output of Rust would split the stream at its newlines.
         let output = std::io::stdout()
             .as_fd()
@@ -179,5 +168,9 @@ pub(super) fn run(place: &DaemonChoice, args: SendArgs) -> Outcome<u8> {
             .and_then(|mut output| std::io::copy(&mut input, &mut output))
             .context(|| "cannot write the stream".into())
     })?;
-    Ok(0)
+
+    // A script must not take a stream with gaps for a whole backup.
+    expect_answer!(answer, Answer::Done { text } => {
+        if text.is_empty() { Ok(0) } else { Err(Failure::new(text)) }
+    })
 }

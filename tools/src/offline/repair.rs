@@ -14,7 +14,7 @@ use super::age::Given;
 use super::halves::Ssds;
 use super::solo::Solo;
 use crate::show::progress::Bar;
-use cluster::config::{BlockSpan, Config, DiskHealth, Drainee, MemberState};
+use cluster::config::{BlockSpan, Config, DiskHealth, Drainee, Level, MemberState};
 use cluster::{BlockNo, BoxFuture, Cluster, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
 use daemon::host::wall_ns;
 use fs::upkeep::check::Progress;
@@ -144,7 +144,7 @@ pub(super) struct WritableDisks {
 /// nothing that this would misread. Any other cluster must keep the bounds of its trees.
 fn sld_options(stopped: &Config) -> sld::Options {
     sld::Options {
-        stores_bounds: stopped.level >= cluster::config::Level::BOUNDS,
+        stores_bounds: stopped.level >= Level::BOUNDS,
         ..sld::Options::default()
     }
 }
@@ -369,5 +369,19 @@ mod tests {
             },
         );
         assert!(refusal(&config, &[9, 9, 9]).contains("may still run"));
+    }
+
+    #[test]
+    fn repairs_keep_bounds_where_they_exist() {
+        let stores_bounds = |level| {
+            let stopped = Config {
+                level,
+                ..Config::default()
+            };
+            sld_options(&stopped).stores_bounds
+        };
+        assert!(!stores_bounds(Level::default()));
+        assert!(stores_bounds(Level::BOUNDS));
+        assert!(stores_bounds(Level::OWN));
     }
 }

@@ -327,8 +327,8 @@ impl Commands {
         old: Option<DiskId>,
         tell: &Tell,
     ) -> Outcome<Option<Arc<dyn BlockDevice>>> {
-        // An earlier release would refuse the new label.
-        self.node.require(Level::SECTORS).await?;
+        // Until it is a member, the node may go back to a release that refuses the new label.
+        self.node.until_member().await?;
         let cluster = self.node.config().cluster;
         let Some(wanted) = ssd else {
             disk.label(cluster, uuid, tell).await?;

@@ -143,10 +143,10 @@ impl Side<'_> {
 }
 
 impl Pair<'_> {
-    /// Notes the damage of an inode, if the comparison passes over damage.
+    /// Notes the damage of an inode, so that the comparison can go on.
     pub(super) fn tolerate<T: Default>(&mut self, ino: Ino, result: Result<T>) -> Result<T> {
         match result {
-            Err(error) if error.is_damage() && self.passes_damage => {
+            Err(error) if error.is_damage() => {
                 self.damaged.insert(ino, error.to_string());
                 Ok(T::default())
             }
@@ -214,7 +214,7 @@ impl Pair<'_> {
         let mut note = |_, entry: &crate::DirEntry| _ = found.insert(entry.ino);
         let unreadable = self.sides[side].walk(dir, &mut note).await?;
         for (dir, mut error) in unreadable {
-            if error == FsError::Stale && self.passes_damage {
+            if error == FsError::Stale {
                 error = FsError::lost(dir.block());
             }
             self.tolerate::<()>(dir, Err(error))?;

@@ -7,7 +7,7 @@ pub(crate) mod fake;
 use bytes::Bytes;
 use cluster::config::{Applied, Command, MemberState};
 use cluster::testing::{FixedCluster, FixedGroup, SimNet, test_config};
-use cluster::{BLOCK_SIZE, BlockNo, Cluster, Config, FsId, Layer, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, Cluster, FsId, Layer, NodeId};
 use fake::{FakeMirrors, FakeStore};
 use parking_lot::Mutex;
 use sld::{

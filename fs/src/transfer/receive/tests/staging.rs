@@ -158,7 +158,7 @@ impl Sites {
 
     /// Kills the receiver before its first call, then before its second, and so on. It counts anew
     /// after each progress.
-    async fn send_with_deaths(&mut self, format: u32, purpose: Purpose, save_every: Duration) {
+    async fn send_with_deaths(&mut self, purpose: Purpose, save_every: Duration) {
         let to = self.f.snap();
         let old = of_directory(&self.sandbox.copy(), self.sandbox.rights());
         let mut calls = 0;
@@ -168,15 +168,7 @@ impl Sites {
             let position = before.partial().map_or(0, |partial| partial.position);
             // The last step gets no stream.
             if !before.has_arrived() && (stream.0 == u64::MAX || position > stream.0 + 20) {
-                let sides = (self.last.as_ref(), &to);
-                stream.1 = match format {
-                    1 => self
-                        .f
-                        .try_stream(sides, &self.scope, position)
-                        .await
-                        .unwrap(),
-                    _ => self.stream(&to, purpose, position).await,
-                };
+                stream.1 = self.stream(&to, purpose, position).await;
                 stream.0 = position;
             }
 
@@ -227,23 +219,17 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
 /// one.
 #[tokio::test]
 async fn no_death_leaves_half_a_copy() {
-    for seed in seeds(6) {
+    for seed in seeds(4) {
         let mut sites = Sites::new().await;
         let mut random = Prng::new(seed);
-        let (format, purpose) = [
-            (2, Purpose::Stage),
-            (2, Purpose::InPlace),
-            (1, Purpose::Stage),
-        ][seed as usize % 3];
-        let save_every = [SAVE_EVERY, Duration::ZERO][seed as usize / 3 % 2];
-        for round in 0..3 {
+        let purpose = [Purpose::Stage, Purpose::InPlace][seed as usize % 2];
+        let save_every = [SAVE_EVERY, Duration::ZERO][seed as usize / 2 % 2];
+        for _ in 0..3 {
             sites
                 .f
                 .churn(&mut random, 25, sites.sandbox.rights(), &[])
                 .await;
-            sites
-                .send_with_deaths(if round == 0 { 2 } else { format }, purpose, save_every)
-                .await;
+            sites.send_with_deaths(purpose, save_every).await;
             sites.assert_whole(&format!("seed {seed}")).await;
             assert_eq!(sites.state().tally.moved_aside, 0, "seed {seed}");
         }
@@ -704,13 +690,6 @@ async fn a_lost_inode_is_damage() {
         lines.contains(&Difference::Removed(path("victim"))),
         "{lines:?}"
     );
-
-    for from in [None, Some(&new)] {
-        assert!(matches!(
-            sites.f.try_stream((from, &old), &Scope::default(), 0).await,
-            Err(FsError::Corrupt { .. })
-        ));
-    }
 
     sites.run().await;
     sites.assert_whole("the dead name").await;

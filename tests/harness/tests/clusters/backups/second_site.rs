@@ -144,9 +144,34 @@ pulsar replicate run dev "$PWD/copy" --force; same n1/sub copy; pulsar replicate
 const CLOSED_TOP: &str = r#"
 mkdir -m 0 n1/closed; cp "$program" own; chmod 755 . own; chown nobody copy
 receive() { setpriv --reuid nobody --regid 65534 --clear-groups ./own receive "$PWD/copy"; }
-pulsar snapshot create dev a; pulsar send dev@a --dir /closed --format 2 | receive
-echo text >n1/closed/f; pulsar snapshot create dev b; pulsar send dev@b --from a --dir /closed --format 2 | receive
+pulsar snapshot create dev a; pulsar send dev@a --dir /closed | receive
+echo text >n1/closed/f; pulsar snapshot create dev b; pulsar send dev@b --from a --dir /closed | receive
 grep text copy/f
+"#;
+
+/// The other site is a cluster of the last release, whose program is `$previous`. Each site is the
+/// source once, by hand and in a replication.
+const BESIDE_THE_LAST_RELEASE: &str = r#"
+cp "$previous" old; ./old dev up --nodes 1 --disk-size 1G --dir "$PWD/b"; trap './old dev down --dir "$PWD/b"' EXIT
+mkdir there; printf '#!/bin/sh\nexec %s --config %s "$@"\n' "$PWD/old" "$PWD/b/state/n1/pulsar.toml" >there/pulsar; chmod +x there/pulsar
+sed "s|^PATH=|PATH='$PWD/there':|" ssh >to-old; chmod +x to-old; old() { there/pulsar "$@"; }
+
+mkdir n1/d; seq 200000 >n1/d/f; ln n1/d/f n1/link; pulsar snapshot create dev@a; pulsar send dev@a --format 1 | old receive plain
+mv n1/d n1/e; pulsar snapshot create dev@b; pulsar send dev@b --from a --format 2 | old receive plain; same n1 plain
+pulsar replicate add dev "b:$PWD/b/n1" --every 1h --ssh "$PWD/to-old"; pulsar replicate run dev
+echo more >>n1/link; pulsar replicate run dev; same n1 b/n1; pulsar replicate verify dev
+
+old replicate promote dev --yes; pulsar replicate remove dev "b:$PWD/b/n1"; echo new >b/n1/e/new
+old replicate add dev "a:$PWD/n1" --every 1h --ssh "$PWD/ssh"; old replicate run dev "a:$PWD/n1" --force --yes
+same b/n1 n1; old replicate verify dev
+old snapshot create dev@c; old send dev@c | pulsar receive back
+mv b/n1/e b/n1/f; old snapshot create dev@d; old send dev@d --from c | pulsar receive back; same b/n1 back
+"#;
+
+/// The target reports its state as a release before 1.0.0-rc.4 does.
+const OLD_TARGET: &str = r#"
+printf '#!/bin/sh\n%s "$@" | sed s/keeps_when_torn/unknown/\n' "$PWD/ssh" >to-old; chmod +x to-old
+refused 'older than 1.0.0-rc.4; upgrade' pulsar replicate add dev "b:$PWD/plain" --ssh "$PWD/to-old"; test ! -e plain
 "#;
 
 fn run(script: &str) {
@@ -157,6 +182,20 @@ fn run(script: &str) {
 #[ignore = "needs root and /dev/fuse"]
 fn a_copy_fails_over_and_back() {
     run(FAIL_OVER);
+}
+
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn the_last_release_is_a_site() {
+    if let Some(previous) = crate::releases::upgrades::release("last") {
+        run(&format!("previous='{previous}'{BESIDE_THE_LAST_RELEASE}"));
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_older_target_is_refused() {
+    run(OLD_TARGET);
 }
 
 #[test]

@@ -125,6 +125,15 @@ fn an_unreadable_file_fills_no_target() {
     cluster.start(&ALL);
     cluster.wait_in_sync();
 
+    pulsar(cluster, 3, &["snapshot", "create", "dev@damaged"]);
+    let by_hand = format!(
+        "if '{}' --config '{}' send dev@damaged >stream 2>said; then exit 1; fi
+         grep 'lacks some files that dev cannot read' said",
+        cluster.program().display(),
+        cluster.config(3).display()
+    );
+    sh(cluster.dir(), &by_hand);
+
     for day in ["monday", "tuesday"] {
         sh(&source, &format!("echo {day} >orders"));
         refused(cluster, 3, &RUN, "the source cannot read it");
@@ -151,7 +160,7 @@ fn a_torn_copy_keeps_a_repaired_file() {
     let config = cluster.config(3);
     let config = config.display();
     let tear = format!(
-        "'{program}' --config '{config}' send dev@next --format 2 \
+        "'{program}' --config '{config}' send dev@next \
              --from $(ls n3/.snapshots | grep ^replica) >stream
          head -c 1500000 stream | '{program}' receive copy --in-place || test -e copy/half"
     );
