@@ -6,7 +6,7 @@ usage: inner_mounts.py HERE THERE [CHECK]...
 HERE and THERE are mounts of one file system. The mounts inside are made in HERE, and the
 directories move in THERE. All checks pass if both are the same local directory.
 """
-import contextlib, ctypes, errno, os, subprocess, sys, tempfile, threading, time
+import contextlib, ctypes, errno, os, random, subprocess, sys, tempfile, threading, time
 
 libc = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNS, MS_RDONLY, MS_REMOUNT, MS_BIND, MS_REC, MS_PRIVATE = 0x20000, 1, 32, 4096, 16384, 1 << 18
@@ -227,6 +227,18 @@ def racing_look_ups(here, there):
         first(), second()
 
 
+def quick_exchanges(here, there):
+    """A directory comes back to its name while its entry follows, and leaves again at once."""
+    calls = [(os.stat, "site"), (os.stat, "other"), (os.rmdir, "site"), (os.listdir, ".")]
+    with container(f"{here}/site") as first, container(f"{here}/other") as second, beside(here, calls):
+        end = time.time() + 20
+        while time.time() < end:
+            exchange(f"{there}/site", f"{there}/other")
+            time.sleep(random.random() * 0.002)
+        os.stat(f"{here}/site")
+        first(), second()
+
+
 def own_renames(here, there):
     """This kernel renames while programs ask. The other node keeps the names from being cached."""
     asking = [sys.executable, "-c", f"import os\nwhile True: os.path.exists('{here}/site')"]
@@ -246,7 +258,7 @@ def own_renames(here, there):
                 program.kill(), program.wait()
 
 
-CHECKS = [moves, there_and_back, exchanges, open_listing, crowds, racing_look_ups, own_renames]
+CHECKS = [moves, there_and_back, exchanges, open_listing, crowds, racing_look_ups, quick_exchanges, own_renames]
 
 if __name__ == "__main__":
     mounts = [os.path.realpath(path) for path in sys.argv[1:3]]
