@@ -221,6 +221,53 @@ def stopped_waiter(name):
         waiter.result(60)
 
 
+def late_locker(name):
+    """A program that has the directory open tries to lock it only while its node is stopped."""
+    with opened(2, name, LOCK_EX), opened(1, name) as late:
+        dev("stop", 1)
+        time.sleep(2)
+        has_taken = takes(late, LOCK_SH)
+        dev("start", 1)
+        assert not has_taken and not takes(late, LOCK_SH)
+
+
+def late_locker_with_right(name):
+    """The stopped node had the right, so its kernel grants the lock. The program must then change nothing."""
+    with program(1, name) as late:
+        dev("stop", 1)
+        with opened(2, name, LOCK_EX):
+            assert late("flock -n 9")
+            dev("start", 1)
+            assert not late(f"mkdir {mount(1)}/{name}/late")
+
+
+def killed_helper(name):
+    """The proxies end with their process. A waiter then gets the lock, but must change nothing."""
+    with opened(2, name, LOCK_EX), program(1, name) as waiter, opened(1, name) as second:
+        has_locked = threads.submit(waiter, "flock 9")
+        soon(lambda: any("->" in line for line in lock_lines(second)))
+        os.kill(int(lock_lines(second)[0][4]), signal.SIGKILL)
+        assert has_locked.result(60)
+        soon(lambda: name in on(1, "events"))
+        assert not waiter(f"mkdir {mount(1)}/{name}/late")
+
+
+def ended_mount(name):
+    """The connection ends, as in a crash before Linux 6.9. The programs reach the next mount by its path."""
+    for directory in "locked", "open":
+        os.mkdir(f"{mount(1)}/{name}/{directory}")
+    on(1, "sync")
+    with (
+        program(1, f"{name}/locked", "flock 9") as locker,
+        program(1, ".", "flock 9") as locker_of_root,
+        program(1, f"{name}/open") as bystander,
+    ):
+        dev("kill", 1)
+        dev("start", 1)
+        assert not locker(f"mkdir {mount(1)}/{name}/late") and not locker_of_root(f"mkdir {mount(1)}/{name}/late")
+        assert bystander(f"mkdir {mount(1)}/{name}/innocent")
+
+
 def shortage(name):
     """The process with the proxies runs out of descriptors for a while."""
     os.mkdir(f"{mount(1)}/{name}/second")
@@ -235,4 +282,5 @@ def shortage(name):
 
 
 # Open files survive a crash only from Linux 6.9 on.
-main([modes, counter, waiters, listings, restarts, *([crashes, idle_opener] if KERNEL >= (6, 9) else []), stops, stopped_waiter, shortage, overtaken])
+main([modes, counter, waiters, listings, restarts, *([crashes, idle_opener] if KERNEL >= (6, 9) else []), stops, stopped_waiter, late_locker, shortage,
+      overtaken, late_locker_with_right, ended_mount, killed_helper])

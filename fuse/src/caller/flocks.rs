@@ -29,11 +29,6 @@ impl Flocks {
         std::fs::read_to_string("/proc/locks").map(Flocks)
     }
 
-    /// Whether a process waits for a lock on an inode.
-    pub(crate) fn has_waiter(&self, device: Device, number: u64) -> bool {
-        self.awaited(device).contains(&number)
-    }
-
     /// The numbers of a device's inodes for whose locks processes wait.
     pub(crate) fn awaited(&self, Device(major, minor): Device) -> BTreeSet<u64> {
         let device = format!("{major:02x}:{minor:02x}:");

@@ -150,7 +150,7 @@ impl Handles {
         handle
     }
 
-    /// The handle for a directory that a program could lock, with these lowest bits. It counts as
+    /// The handle for a directory that a program could lock, with these further bits. It counts as
     /// open only after [`Handles::add`].
     pub(crate) fn number_directory(&self, bits: u64) -> FileHandle {
         let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;

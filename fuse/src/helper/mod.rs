@@ -18,6 +18,7 @@ mod proxies;
 pub(crate) mod tripwire;
 
 pub(crate) use orders::Inode;
+pub(crate) use proxies::lockers;
 
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::clone_device;
@@ -27,6 +28,7 @@ use fuser::{FileHandle, OpenFlags};
 use nix::fcntl::OFlag;
 use orders::{Action, Answer, MESSAGE_BYTES_MAX, OPEN_FLAGS, Order};
 use parking_lot::Mutex;
+use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -60,7 +62,7 @@ struct Process {
     key: u64,
     address: SocketAddr,
     /// A connection without orders. An order that is cancelled closes its own.
-    tether: UnixStream,
+    tether: Arc<UnixStream>,
     idle: Vec<UnixStream>,
 }
 
@@ -87,6 +89,12 @@ fn connect(address: &SocketAddr) -> io::Result<UnixStream> {
     UnixStream::from_std(stream)
 }
 
+/// The process sends nothing through a tether.
+fn is_closed(tether: &UnixStream) -> bool {
+    let read = tether.try_read(&mut [0]);
+    !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
 fn address_of(key: u64) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("{}-{key:x}", program::NAME))
 }
@@ -110,7 +118,7 @@ impl Process {
         let address = address_of(key)?;
         Ok(Process {
             key,
-            tether: connect(&address)?,
+            tether: Arc::new(connect(&address)?),
             address,
             idle: Vec::new(),
         })
@@ -151,12 +159,17 @@ impl Helper {
         }
     }
 
-    /// Identifies the process. `None` if it has ended, and its proxies with it.
-    pub(crate) async fn process_key(&self) -> Option<u64> {
+    /// Returns when the running process ends, and its proxies with it. Without one, it never
+    /// returns.
+    pub(crate) async fn until_ended(&self) {
         let process = self.process.lock().await;
-        let process = process.as_ref()?;
-        let has_ended = matches!(process.tether.try_read(&mut [0]), Ok(0));
-        (!has_ended).then_some(process.key)
+        let tether = process.as_ref().map(|process| process.tether.clone());
+        drop(process);
+
+        let Some(tether) = tether.filter(|tether| !is_closed(tether)) else {
+            return pending().await;
+        };
+        while tether.readable().await.is_ok() && !is_closed(&tether) {}
     }
 
     /// Whether an order is under way. The process then needs the attributes of node 1.

@@ -1,21 +1,22 @@
 //! The *proxies*: the locks that the process holds on directories in place of other nodes
 //! (`requests::locks::directories`).
 //!
-//! Invariant: the proxies outlive a daemon for as long as programs wait for the next one, or for
-//! one of these locks.
+//! Invariant: the proxies outlive a daemon for as long as programs wait for the next one, or have
+//! one of these directories open.
 
 use super::Helper;
 use super::orders::{Action, Inode, OPEN_FLAGS};
-use super::program::PrivateMount;
-use crate::caller::Flocks;
+use super::program::{NAME, PrivateMount};
+use crate::caller::{Flocks, Thread};
 use crate::mount::open_inode::open_inode_with;
+use linux::procfs;
 use nix::fcntl::OFlag;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags, flock, statx};
 use rustix::io::Errno;
 use rustix::process::fchdir;
 use sld::locks::LockKind;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -30,6 +31,8 @@ static PROXIES: Mutex<BTreeMap<u64, Proxy>> = Mutex::new(BTreeMap::new());
 #[derive(Clone)]
 struct Proxy {
     directory: Arc<OwnedFd>,
+    /// The inode number and the device that programs see.
+    seen_as: (u64, linux::Device),
     kind: LockKind,
     _mount: PrivateMount,
 }
@@ -48,6 +51,13 @@ impl Helper {
     ) -> io::Result<()> {
         self.order(number, directory, Action::Proxy(kind)).await
     }
+}
+
+/// The programs that have taken the locks on a directory in this kernel, without the proxy.
+pub(crate) fn lockers(flocks: &Flocks, device: linux::Device, number: u64) -> Vec<Thread> {
+    let mut takers = flocks.takers(device, number);
+    takers.retain(|taker| taker.program().as_deref() != Some(NAME));
+    takers
 }
 
 /// This runs in the process.
@@ -86,16 +96,21 @@ fn open(inode: Inode, kind: LockKind, mount: PrivateMount) -> io::Result<Proxy> 
     // A later daemon may get this open. With these flags, it takes the process for a mere lister.
     let flags = OPEN_FLAGS | OFlag::O_DIRECTORY;
     let directory = open_inode_with(&CWD, inode.node, inode.generation, flags)?;
+    let how = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    let found = statx(&directory, "", how, StatxFlags::INO)?;
+    let device = linux::Device(found.stx_dev_major, found.stx_dev_minor);
     Ok(Proxy {
         directory: Arc::new(directory),
+        seen_as: (found.stx_ino, device),
         kind,
         _mount: mount,
     })
 }
 
-/// Returns when another daemon serves the mount, or nobody waits for one or for a lock. Without
-/// proxies, it returns at once.
+/// Returns when another daemon serves the mount, or no program could take a lock that a proxy holds.
+/// Without proxies, it returns at once.
 pub(super) fn await_next_daemon() {
+    let mut opener = None;
     loop {
         let Some(proxy) = PROXIES.lock().values().next().cloned() else {
             return;
@@ -105,26 +120,33 @@ pub(super) fn await_next_daemon() {
         drop(proxy);
 
         std::thread::sleep(ACCEPT_TIME);
-        // The descriptor keeper may fail single requests, and still wait for a daemon.
-        let is_awaited = matches!(answer, Err(Errno::IO | Errno::INTR));
-        if !is_awaited && (answer.is_ok() || !has_waiters()) {
-            return;
+        match answer {
+            Ok(_) => return,
+            // The descriptor keeper may fail single requests, and still wait for a daemon.
+            Err(Errno::IO | Errno::INTR) => {}
+            Err(_) => match find_opener(opener) {
+                Ok(None) => return,
+                Ok(found) => opener = found,
+                // A failed search proves nothing.
+                Err(_) => {}
+            },
         }
     }
 }
 
-/// Whether the end of the proxies would give a program the lock that another node may have.
-fn has_waiters() -> bool {
-    let flocks = match Flocks::read_visible() {
-        Ok(flocks) => flocks,
-        Err(error) => return linux::look::is_shortage(&error),
-    };
-    let proxies = Vec::from_iter(PROXIES.lock().values().cloned());
-    proxies.iter().any(|proxy| {
-        let how = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-        statx(&proxy.directory, "", how, StatxFlags::INO).is_ok_and(|found| {
-            let device = linux::Device(found.stx_dev_major, found.stx_dev_minor);
-            flocks.has_waiter(device, found.stx_ino)
-        })
-    })
+/// Another process that has a directory with a proxy open. The search begins with the last such
+/// one, because a stop can last for days.
+fn find_opener(last: Option<Thread>) -> io::Result<Option<Thread>> {
+    let directories = BTreeSet::from_iter(PROXIES.lock().values().map(|proxy| proxy.seen_as));
+    let numbers = BTreeSet::from_iter(directories.iter().map(|(number, _)| *number));
+
+    let others = procfs::processes()?.into_iter().map(Thread);
+    let others = others.filter(|process| process.0 != std::process::id());
+    for process in last.into_iter().chain(others) {
+        let open = process.open_among(&numbers)?;
+        if open.iter().any(|file| directories.contains(file)) {
+            return Ok(Some(process));
+        }
+    }
+    Ok(None)
 }

@@ -16,6 +16,8 @@ pub(crate) const BITS: u32 = 4;
 /// The bit above these numbers that marks a directory which a program could lock. The handles of
 /// other directories have no number.
 pub(crate) const LOCKABLE_DIRECTORY: u64 = 1 << 62;
+/// The bit that marks such a handle of the file system's root.
+pub(crate) const LOCKABLE_ROOT: u64 = 1 << 61;
 
 /// Whether a handle of a directory has a number, and a record like that of a file.
 pub(crate) fn is_lockable_directory(handle: FileHandle) -> bool {

@@ -6,16 +6,24 @@
 //! Excludes: where the copy of the mount state lies (the daemon).
 
 use super::inherited::daemon_started;
-use crate::caller::{Program, Thread, Ticks};
+use crate::caller::{Flocks, Program, Thread, Ticks};
+use crate::helper;
 use crate::loss_guard::{LostLock, still_open};
+use crate::mount_state::handle_bits::LOCKABLE_ROOT;
 use crate::mount_state::{Fact, MountState, StrandedLock};
 use crate::requests::context::Context;
+use cluster::numbering::Numbering;
 use foldhash::HashMap;
 use fs::Ino;
-use fuser::FileHandle;
+use fuser::{FileHandle, INodeNo};
 use linux::{Device, look, procfs};
 use sld::ObjectId;
+use sld::locks::{LockRange, LockSpace};
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
+
+/// A stranded lock names the root by the number under which `/proc` shows its descriptors.
+const SHOWN_ROOT: Ino = Ino(INodeNo::ROOT.0);
 
 /// The losses of a dead mount's programs.
 #[derive(Clone, Debug)]
@@ -82,6 +90,7 @@ fn locks_in(facts: &[Fact], device: Option<Device>) -> BTreeMap<StrandedLock, Op
     let mut files = HashMap::default();
     let mut programs = HashMap::default();
     let mut takers = HashMap::default();
+    let mut rights = HashMap::default();
     let mut locks = BTreeMap::new();
     for &fact in facts {
         match fact {
@@ -90,6 +99,12 @@ fn locks_in(facts: &[Fact], device: Option<Device>) -> BTreeMap<StrandedLock, Op
             }
             Fact::Holder { handle, program } => {
                 programs.insert(handle, program);
+            }
+            Fact::Lock(claim)
+                if claim.target.space == LockSpace::Flock
+                    && claim.range == LockRange::OF_DIRECTORY =>
+            {
+                rights.insert(claim.target.object, claim.pid);
             }
             Fact::Lock(claim) => {
                 takers.insert((claim.target.object, claim.owner), claim.pid);
@@ -111,24 +126,50 @@ fn locks_in(facts: &[Fact], device: Option<Device>) -> BTreeMap<StrandedLock, Op
         }
     }
 
+    let mut strand = |handle: u64, node: u64, pid: u32| {
+        let lock = StrandedLock {
+            program: programs.get(&handle).copied().unwrap_or(Program::UNKNOWN),
+            ino: Ino(node),
+            device,
+        };
+        locks.insert(lock, Some(pid));
+    };
     for &fact in facts {
         if let Fact::Owner { handle, owner } = fact
             && let Some(&node) = files.get(&handle)
             && let Some(&pid) = takers.get(&(ObjectId::Inode(node), owner))
         {
-            let program = programs.get(&handle).copied().unwrap_or(Program::UNKNOWN);
-            let ino = Ino(node);
-            locks.insert(
-                StrandedLock {
-                    program,
-                    ino,
-                    device,
-                },
-                Some(pid),
-            );
+            strand(handle, node, pid);
+        }
+    }
+
+    // Only the kernel knows the locks on directories, and it does not say through which handle they
+    // came. If it does not tell at all, each directory to which the mount had a right counts.
+    let flocks = LazyCell::new(|| look::patiently(Flocks::read).ok().zip(device));
+    for (&handle, &node) in &files {
+        let Some(&opener) = rights.get(&ObjectId::Inode(node)) else {
+            continue;
+        };
+        let is_root = handle & LOCKABLE_ROOT != 0;
+        let key = if is_root { SHOWN_ROOT.0 } else { node };
+        let locker = match &*flocks {
+            Some((flocks, device)) => locker_of(flocks, *device, key),
+            None => Some(opener),
+        };
+        if let Some(pid) = locker {
+            strand(handle, key, pid);
         }
     }
     locks
+}
+
+/// A process that has locked a directory. The file system may have switched its numbers since the
+/// mount has ended.
+fn locker_of(flocks: &Flocks, device: Device, key: u64) -> Option<u32> {
+    let numbers = Numbering::ALL.map(|numbering| numbering.number(key));
+    let lockers_of = |number| helper::lockers(flocks, device, number);
+    let locker = numbers.into_iter().flat_map(lockers_of).next()?;
+    Some(locker.0)
 }
 
 impl Context {
@@ -150,7 +191,9 @@ impl Context {
         for (lock, taker) in &ended.locks {
             self.loss_guard.losses().strand(*lock);
             if let Some(pid) = taker {
-                news.push(LostLock::new(lock.ino, *pid));
+                let is_root = lock.ino == SHOWN_ROOT;
+                let ino = if is_root { self.fs.root() } else { lock.ino };
+                news.push(LostLock::new(ino, *pid));
             }
         }
         self.report_locks(news);

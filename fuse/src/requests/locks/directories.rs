@@ -33,6 +33,7 @@ use crate::caller::{Flocks, Thread};
 use crate::handles;
 use crate::helper::{self, Inode};
 use crate::mount_state::Fact;
+use crate::mount_state::handle_bits::LOCKABLE_ROOT;
 use crate::requests::context::Context;
 use fs::{FsError, Ino};
 use fuser::{FileHandle, LockOwner, OpenFlags};
@@ -123,6 +124,8 @@ impl Context {
     ) -> Result<FileHandle, FsError> {
         let unclaimed = self.unclaimed(ino);
         let actor = self.loss_guard.actor(thread).await;
+        let is_root = ino == self.fs.root();
+        let bits = if is_root { bits | LOCKABLE_ROOT } else { bits };
         let handle = self.handles.number_directory(bits);
         let directory = self.directories.begin_open(ino, handle, actor.process);
         let mut opening = Opening(self, ino, Some(handle));
@@ -198,12 +201,9 @@ impl Context {
         }
     }
 
-    /// The programs that have taken the locks on a directory in this kernel, without the proxy.
     fn lockers(&self, flocks: &Flocks, ino: Ino) -> Option<Vec<Thread>> {
         let device = self.invalidator.device_number()?;
-        let mut takers = flocks.takers(device, self.identity.shown(ino).0);
-        takers.retain(|taker| taker.program().as_deref() != Some(helper::program::NAME));
-        Some(takers)
+        Some(helper::lockers(flocks, device, self.identity.shown(ino).0))
     }
 }
 
@@ -319,18 +319,21 @@ impl Right {
         self.hold_proxy(proxy, proxy_for(self.held())).await
     }
 
-    /// Like `set_proxy`, for a proxy that the right demands.
+    /// Like `set_proxy`, for a proxy that the right demands. After a failure it blocks the programs
+    /// that have a lock, and the contest tries again. So a caller need not act on the error.
     async fn hold_proxy(&self, proxy: &mut Proxy, kind: Option<LockKind>) -> io::Result<()> {
         let result = self.set_proxy(proxy, kind).await;
         if let Err(error) = &result
             && kind.is_some()
         {
             // The lock of a lister can be there first. It has never had a right.
+            let is_locked = error.kind() == io::ErrorKind::WouldBlock;
             if *proxy != Proxy::Refused && self.directory.has_admitted() {
-                let is_locked = error.kind() == io::ErrorKind::WouldBlock;
                 self.cx.block_lockers(&self.directory, is_locked);
             }
-            *proxy = Proxy::Refused;
+            if is_locked {
+                *proxy = Proxy::Refused;
+            }
         }
         result
     }
@@ -459,7 +462,6 @@ impl Right {
         let mut asked_at = Instant::now();
         let mut epoch = self.cx.fs.disk().newest_epoch();
         let mut rests_until = asked_at;
-        let mut process = self.cx.helper.process_key().await;
         while self.held() != Some(LockKind::Write) && !directory.is_closed() {
             if self.cx.refusal().is_some() {
                 // No next contest may begin, and the mount is about to end.
@@ -469,7 +471,7 @@ impl Right {
 
             if directory.is_young() || self.has_waiter().await {
                 let asking = async {
-                    sleep(directory.pause()).await;
+                    self.rest().await;
                     self.ask_holders().await;
                 };
                 self.queue(asking).await?;
@@ -477,11 +479,9 @@ impl Right {
                 continue;
             }
 
-            let _ = timeout(directory.pause(), directory.until_closed()).await;
-            let current = self.cx.helper.process_key().await;
-            if current.is_none() || std::mem::replace(&mut process, current) != current {
-                self.review().await;
-            }
+            self.rest().await;
+            // The proxy may have ended with its process, or have failed in a shortage.
+            self.review().await;
 
             // An absent holder would lose its lock and its unwritten changes, for nobody's sake.
             let newest = self.cx.fs.disk().newest_epoch();
@@ -500,6 +500,16 @@ impl Right {
             self.take_free_right(None, is_due).await?;
         }
         Ok(())
+    }
+
+    /// Pauses between two steps of a contest. A lost proxy must be replaced at once.
+    async fn rest(&self) {
+        tokio::select! {
+            biased;
+            () = self.directory.until_closed() => {}
+            () = self.cx.helper.until_ended() => {}
+            () = sleep(self.directory.pause()) => {}
+        }
     }
 
     /// Whether the kernel shows a program that waits for the directory's lock.

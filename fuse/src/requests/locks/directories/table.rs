@@ -59,7 +59,7 @@ pub(crate) struct Directories {
 pub(super) enum Proxy {
     None,
     Held,
-    /// The right demands one, but the last attempt has failed.
+    /// The right demands one, but a program's lock was in the way.
     Refused,
     /// The directory has left the table, and a later open has an entry of its own.
     Forgotten,

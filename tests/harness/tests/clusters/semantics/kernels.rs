@@ -203,7 +203,13 @@ fn directory_locks_outlive_their_daemon() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn proxies_outlast_stops_and_shortages() {
-    directory_locks(&["stopped_waiter", "shortage"]);
+    directory_locks(&["stopped_waiter", "late_locker", "shortage"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn lost_directory_locks_block_their_programs() {
+    directory_locks(&["late_locker_with_right", "ended_mount", "killed_helper"]);
 }
 
 fn syncs_and_locks_work_on(series: &str) {
