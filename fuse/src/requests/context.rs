@@ -149,6 +149,20 @@ pub(crate) struct Mount {
     pub(crate) stop: watch::Receiver<bool>,
 }
 
+impl Mount {
+    /// Starts a task that ends with the mount at the latest.
+    pub(crate) fn spawn_until_stop(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let mut stop = self.stop.clone();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stop.wait_for(|stopped| *stopped) => {}
+                () = work => {}
+            }
+        });
+    }
+}
+
 impl Context {
     /// Makes the context of one request, which has its own [`fs::Call`].
     pub(crate) fn for_request(&self) -> Arc<Context> {

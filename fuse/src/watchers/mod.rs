@@ -36,14 +36,7 @@ pub(crate) fn start(cx: &Arc<Context>) {
     };
 
     let following = follow(Arc::downgrade(cx), follower);
-    let mut stop = cx.stop.clone();
-    cx.runtime.spawn(async move {
-        tokio::select! {
-            biased;
-            _ = stop.wait_for(|stopped| *stopped) => {}
-            () = following => {}
-        }
-    });
+    cx.spawn_until_stop(following);
 }
 
 async fn follow(mount: Weak<Context>, mut follower: Follower) {

@@ -149,13 +149,7 @@ impl Drop for DirectWrite<'_> {
         // `Purger`.
         let ino = self.ino;
         let mount = self.mount.clone();
-        let mut stop = mount.stop.clone();
-        self.mount.runtime.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stopped| *stopped) => {}
-                () = mount.purger.purge(ino, range) => {}
-            }
-        });
+        self.mount
+            .spawn_until_stop(async move { mount.purger.purge(ino, range).await });
     }
 }

@@ -77,6 +77,7 @@ impl Context {
     async fn charge_stores(&self, ino: INodeNo) {
         let bytes = self.mappings.hole_bytes(ino.0);
         if self.fs.has_share_for(self.ino(ino), bytes).await == Ok(false) {
+            // After the timeout the helper's write-back goes on, so these stores still get charged.
             let _ = timeout(FETCH_WAIT_MAX, self.fetch_stores(ino.0)).await;
             self.mappings.remove_holes(ino.0, bytes);
         }

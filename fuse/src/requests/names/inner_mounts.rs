@@ -169,15 +169,8 @@ impl Context {
             return;
         }
         let cx = self.for_request();
-        let mut stop = self.stop.clone();
         // The tokens may take long, so a task of its own waits for them.
-        self.runtime.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stopped| *stopped) => {}
-                () = cx.link_occupied_paths() => {}
-            }
-        });
+        self.spawn_until_stop(async move { cx.link_occupied_paths().await });
     }
 
     async fn link_occupied_paths(&self) {

@@ -138,14 +138,7 @@ impl Context {
     /// Judges all files in a task, because their programs may make no further request.
     pub(crate) fn judge_open_files(&self) {
         let cx = self.for_request();
-        let mut stop = self.stop.clone();
-        self.runtime.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stopped| *stopped) => {}
-                () = cx.judge_each() => {}
-            }
-        });
+        self.spawn_until_stop(async move { cx.judge_each().await });
     }
 
     async fn judge_each(&self) {
