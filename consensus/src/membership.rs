@@ -36,6 +36,7 @@
 
 mod duties;
 mod exclusion;
+mod floor;
 mod leader;
 mod lossy;
 mod past;
@@ -542,6 +543,7 @@ impl Membership {
         });
         self.timing = config.timeouts(self.timing).waits;
         self.paths.on_config(now, &old, &config);
+        self.note_rise(now, &old);
         if self.member() && config.nodes[&self.me].recovered == config.epoch {
             self.is_restored = false;
         }
@@ -668,7 +670,7 @@ impl Membership {
         let Some(info) = self.config.nodes.get(&self.me) else {
             return;
         };
-        if self.member() || now < self.next_up {
+        if self.member() || self.is_below_floor() || now < self.next_up {
             return;
         }
         if info.incarnation >= self.incarnation {

@@ -728,6 +728,7 @@ impl RaftCore {
         let mut work = Work::default();
         while let Some(entry) = self.committed.pop_front() {
             let before = self.machine.config.epoch;
+            let level = self.machine.config.level;
             if let Err(e) = self.apply(&entry, &mut work) {
                 work.unknown = Some(format!("change {} of the configuration: {e}", entry.index));
                 self.committed.push_front(entry);
@@ -736,6 +737,9 @@ impl RaftCore {
             self.machine
                 .record(entry.index, entry.term, &entry.data, before);
             self.raw.advance_apply_to(entry.index);
+
+            // A later program then need not replay the commands of a lower level.
+            self.snapshot_due |= self.machine.config.level > level;
         }
         work
     }

@@ -214,6 +214,11 @@ impl Daemon {
                 let text = format!("cannot use the cluster's state on this machine: {why}");
                 Cause::Failed(Failure::new(text))
             }
+            Err(refusal) = self.commands.node.reach_floor() => {
+                // The older nodes would wait for this one during its stop, if it led them.
+                self.running.cluster.shutdown();
+                Cause::Failed(refusal)
+            }
             () = serving => Cause::Failed(Failure::new("the control socket failed")),
         }
     }

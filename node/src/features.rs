@@ -1,8 +1,13 @@
-//! Raises the feature level of the cluster, once all nodes know the next one.
+//! Raises the feature level of a running cluster, once all nodes know the next one.
+//!
+//! Invariant: a node that is down holds the level back. It may return with the last release, and
+//! may have the only current copy of some data.
+//!
+//! Excludes: the rise of an older cluster to [`Level::FLOOR`] (`upgrade`).
 
 use crate::failure::{Outcome, bail};
 use crate::node::Node;
-use crate::questions::NodeFacts;
+use crate::questions::ProgramLevel;
 use cluster::config::Level;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,57 +16,29 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Raises the level as far as the nodes allow.
+    /// Raises the level to this one, unless the cluster has it already.
     ///
     /// # Errors
-    /// If it stays below this one.
+    /// If a node is down, or runs the last release.
     pub async fn require(&self, level: Level) -> Outcome<()> {
         self.until_member().await?;
         loop {
             let config = self.config();
-            let is_enough = config.level >= level;
-            if config.level >= Level::OWN || is_enough && config.nodes.values().any(|node| !node.up)
-            {
+            if config.level >= level {
                 return Ok(());
             }
 
-            let facts = self
-                .ask::<NodeFacts>(&Vec::from_iter(config.up()), ())
-                .await;
-            let behind = config.nodes.iter().filter(|(id, _)| {
-                facts
-                    .get(id)
-                    .is_none_or(|facts| facts.level <= config.level)
-            });
-            let behind: Vec<&str> = behind.map(|(_, node)| &*node.name).collect();
-            let version = match level {
-                _ if behind.is_empty() => {
-                    self.propose(config.raise()).await?;
-                    continue;
-                }
-                _ if is_enough => return Ok(()),
-                Level::POOL => "version 0.2 or newer",
-                Level::SHRINKING => "a version that can trim and drain",
-                Level::PLANNER => "a version that knows labels",
-                Level::CALLS => "a version that knows 'pulsar kv'",
-                Level::SNAPSHOTS => "a version that knows snapshots",
-                Level::HOLDS => {
-                    "a version that knows holds, replicas with roles and the new options of \
-                     services"
-                }
-                Level::SHARING => "a version that keeps its cache across hand-overs",
-                Level::TENANCIES => "a version that knows volumes",
-                Level::MACHINES => "version 1.0.0-rc.2 or newer",
-                Level::REVERTS => "version 1.0.0-rc.3 or newer",
-                Level::SECTORS => "a version newer than 1.0.0-rc.3",
-                Level::GUARDS => "a version newer than 1.0.0-rc.4",
-                _ => "a version that knows reserves",
-            };
-
-            bail!(
-                "this needs {version} on all nodes; upgrade or start {}",
-                behind.join(", ")
-            );
+            let up = Vec::from_iter(config.up());
+            let programs = self.ask::<ProgramLevel>(&up, ()).await;
+            let is_behind = |node: &&_| programs.get(node).is_none_or(|own| own.level < level);
+            let behind = config.node_names(config.nodes.keys().filter(is_behind));
+            if !behind.is_empty() {
+                bail!(
+                    "this needs a version newer than 1.0.0-rc.4 on all nodes; upgrade or start \
+                     {behind}"
+                );
+            }
+            self.propose(config.raise()).await?;
         }
     }
 

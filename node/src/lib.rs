@@ -44,6 +44,7 @@ mod stalls;
 mod start;
 mod tenancies;
 pub mod testing;
+pub mod upgrade;
 pub mod upkeep;
 mod waits;
 

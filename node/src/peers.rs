@@ -104,7 +104,7 @@ pub(crate) struct Peers {
     users: OnceLock<Limited<UsersAnswerer>>,
 }
 
-fn encode(wire: &Wire) -> Message {
+pub(crate) fn encode(wire: &Wire) -> Message {
     // No input can make this fail, because `Wire` has no paths, and only texts and numbers as keys.
     let json = serde_json::to_vec(wire).expect("JSON encodes every question and every reply");
     Message::new(Bytes::from(json))

@@ -54,6 +54,7 @@ macro_rules! replies {
 
 replies! {
     NodeFacts((): ()) => Facts,
+    ProgramLevel((): ()) => Facts,
     ScrubReply(about: TaskAction) => Scrub(about),
     PauseReply(about: bool) => PauseScrub(about),
     GcReply(about: TaskAction) => Gc(about),
@@ -190,6 +191,14 @@ pub(crate) struct ProbeReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct TimersReply {
     pub timers: Vec<Reading>,
+}
+
+/// The part of [`NodeFacts`] that this program can read from every release.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ProgramLevel {
+    /// The first releases send none.
+    #[serde(default)]
+    pub level: Level,
 }
 
 /// Facts that only the node itself knows.

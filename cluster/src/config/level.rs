@@ -1,7 +1,7 @@
 //! The feature level. A daemon stops when it meets a command that it does not know, so a cluster
 //! uses a feature only after all its nodes have reported that level.
 
-use super::{Command, Config, PoolCommand};
+use super::{Applied, Command, Config, PoolCommand};
 use serde::{Deserialize, Serialize};
 
 /// How much of the replicated configuration a program understands, or a cluster uses.
@@ -51,6 +51,9 @@ impl Level {
     /// The cluster guards restores, repairs and cold starts, so that none destroys what it should
     /// save.
     pub const GUARDS: Level = Level(15);
+    /// The level of the last release. No node is a member below it: an older cluster rises to it
+    /// first.
+    pub const FLOOR: Level = Level::SECTORS;
     /// The level of this program.
     pub const OWN: Level = Level::GUARDS;
 
@@ -76,6 +79,14 @@ impl Config {
             Level::GUARDS => PoolCommand::EnableGuards(nodes),
             level => PoolCommand::Raise(level, nodes),
         })
+    }
+
+    /// Raises the level of a configuration that no log has yet, with all effects of the commands.
+    pub fn raise_to(&mut self, level: Level) {
+        while self.level < level {
+            let applied = self.apply(&self.raise());
+            assert_eq!(applied, Applied::Ok, "the command names all nodes");
+        }
     }
 
     /// Whether only the planner adds and drops copies.

@@ -265,8 +265,7 @@ impl Membership {
         Some(heir)
     }
 
-    /// Whether the leader must ignore a command, because it would bring an excluded node back too
-    /// early.
+    /// Whether the leader must ignore a command, because it would admit a node too early.
     #[must_use]
     pub fn holds_back(&self, command: &Command) -> bool {
         let Command::NodeUp { node, addr, .. } = command else {
@@ -275,6 +274,9 @@ impl Membership {
         let Some(Lead { exclusion, .. }) = &self.lead else {
             return false;
         };
+        if self.is_below_floor() {
+            return true;
+        }
 
         // The members cannot reach a node that has moved until this command has told them its
         // address.

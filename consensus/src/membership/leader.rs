@@ -119,6 +119,10 @@ impl Membership {
         self.count_quorum(now);
         self.own_lease(out);
         self.barrier(out);
+        if self.is_below_floor() {
+            return;
+        }
+
         self.exclude(now, out);
         self.declare(now, out);
         self.settle(now, out);

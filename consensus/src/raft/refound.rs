@@ -74,11 +74,7 @@ fn skip_numbers(config: &mut Config) {
 
     // A later snapshot with the number of a lost one would show the blocks that the disks have kept
     // for that one.
-    for fs in config
-        .filesystems
-        .keys()
-        .filter(|_| config.level >= Level::SNAPSHOTS)
-    {
+    for fs in config.filesystems.keys() {
         let snapshots = config.snapshots.entry(*fs).or_default();
         snapshots.made.0 = snapshots.made.0.saturating_add(SNAPSHOT_POINTS);
         snapshots.revision += u64::from(SNAPSHOT_POINTS);
@@ -156,11 +152,8 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         .entry(me)
         .and_modify(|node| node.memory = saved.memory);
 
-    // The lost majority may have taken its first snapshot. Each release that knows calls also knows
-    // snapshots.
-    if config.level >= Level::CALLS {
-        config.level = config.level.max(Level::SNAPSHOTS);
-    }
+    // The lost majority may have risen to the floor, and have taken its first snapshot there.
+    config.raise_to(Level::FLOOR);
     skip_numbers(config);
 
     // The administrator has chosen this state, so no peer may show it as restored.
@@ -227,13 +220,14 @@ mod tests {
     #[test]
     fn survivors_skip_even_the_first_snapshot() {
         let config = Config {
-            level: Level::CALLS,
+            level: Level::FIRST,
             ..test_config(3, 2, 1 << 14)
         };
         let batch = refound(&with_config(&Saved::default(), config).unwrap(), NodeId(1)).unwrap();
         let config = decode_machine(&batch.snapshot.unwrap().machine)
             .unwrap()
             .config;
+        assert_eq!(config.level, Level::FLOOR);
         assert_eq!(
             config.snapshots_of(cluster::FsId(1)).made.0,
             SNAPSHOT_POINTS

@@ -14,5 +14,6 @@ mod patient_file;
 pub mod redb_store;
 pub mod state;
 pub mod survivor;
+pub mod visit;
 
 pub use patient_file::WriteFailure;

@@ -19,7 +19,7 @@ use crate::raft::bootstrap;
 use crate::raft::lost::OnDisks;
 use crate::raft::refound::{newest, others_vote};
 use crate::store::{Batch, Store, StoreError};
-use cluster::config::{Applied, Command, Config};
+use cluster::config::{Applied, Command, Config, Level};
 use cluster::ids::{Incarnation, NodeId};
 use cluster::member_list::{MemberList, PeerAddr};
 use cluster::{Timing, VecMap};
@@ -510,6 +510,8 @@ pub fn init(
             return Err(StateError::Refused(why));
         }
     }
+
+    config.raise_to(Level::OWN);
 
     let new = NewState::prepare(dir)?;
     new.store()?.save_blocking(bootstrap(config, me))?;

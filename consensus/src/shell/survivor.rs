@@ -5,14 +5,14 @@
 //! - The previous state is kept beside the new one.
 
 use super::state::{StateDir, StateError, give_up_history, io, open};
+use super::visit::Visit;
 use crate::raft::RaftWire;
 use crate::raft::lost::Report;
 use crate::raft::refound::{newest, refound, with_config};
 use crate::store::{Saved, Store};
 use cluster::config::Config;
 use cluster::ids::NodeId;
-use cluster::{BoxFuture, Channel, MemberList, Message, Peer, Receiver, Transport, VecMap};
-use network::{QuicOptions, QuicTransport};
+use cluster::{BoxFuture, Channel, Message, Peer, Receiver, Transport, VecMap};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -85,32 +85,22 @@ impl Survivor {
         self.state.identity.node
     }
 
-    /// Asks running nodes what they know of the configuration. Programs before version 1.0 do not
-    /// answer.
+    /// Asks running nodes what they know of the configuration.
     pub fn inquire<'a>(
         &'a self,
         listen: SocketAddr,
         nodes: &'a [NodeId],
     ) -> BoxFuture<'a, std::io::Result<Reports>> {
         Box::pin(async move {
-            // A higher incarnation would be that of the next daemon, and the others would see it
-            // end.
-            let me = self.node();
-            let incarnation = self.saved.incarnation;
-            let identity = &self.state.identity;
-            let options = QuicOptions {
-                me,
-                incarnation,
-                listen,
-                identity: identity.tls(),
-                join: None,
-                timing: identity.timing,
+            let visit = Visit {
+                identity: &self.state.identity,
+                incarnation: self.saved.incarnation,
+                config: self.config.clone(),
             };
-            let transport = QuicTransport::start(options).await?;
+            let transport = visit.begin(listen).await?;
             let heard = Arc::new(Heard::default());
 
             transport.register(Channel::Raft, heard.clone());
-            transport.configure(incarnation, &MemberList::from(&self.config));
             let inquiry =
                 Message::new(postcard::to_vec(&RaftWire::Inquiry).map_err(std::io::Error::other)?);
             for _ in 0..INQUIRIES {

@@ -914,6 +914,7 @@ async fn a_failing_store_stops_the_node() {
         node: NodeId(1),
         voter: true,
     });
+    config.raise_to(Level::OWN);
 
     let store = Failing(MemoryStore::new(), Mutex::new(8));
     store.save(bootstrap(config, NodeId(1))).await.unwrap();

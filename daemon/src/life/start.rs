@@ -176,11 +176,27 @@ async fn find_mounts_and_disks(
     // This wait can be endless, and `hold_s` counts only until the daemon has found the descriptor
     // keepers.
     let listen = wait_for_address(config, settings, fd_keepers.have_waiting_programs()).await?;
+    refuse_older_cluster(state, listen).await?;
     let held = tokio::task::block_in_place(|| Held::find(fd_keepers, handed))
         .context(|| "cannot look for the mounts of the previous daemon".into())?;
     let has_mounts = !handed.is_empty() || held.iter().any(Held::has_waiting_programs);
     let opened = open_all(settings, state.identity.cluster, has_mounts).await;
     Ok((listen, held, opened))
+}
+
+/// Fails while a release before the last one runs on another node. The disks, the mounts and the
+/// store are still as that release has left them, so this node can return to it.
+async fn refuse_older_cluster(state: &StateDir, listen: SocketAddr) -> Outcome<()> {
+    let visit = state.visit_below_floor();
+    let Some(visit) = visit.context(|| "cannot use the state directory".into())? else {
+        return Ok(());
+    };
+
+    let transport = visit.begin(listen).await;
+    let transport = transport.context(|| format!("cannot listen on {listen} (UDP and TCP)"))?;
+    let checked = node::upgrade::check_programs(&*transport, &visit.config).await;
+    transport.shutdown().await;
+    checked
 }
 
 /// Starts the tasks that follow the cluster's configuration.

@@ -263,6 +263,7 @@ impl World {
             node: self.id(0),
             voter: true,
         });
+        config.raise_to(options.level.max(Level::FLOOR));
         self.nodes[0]
             .store
             .save(bootstrap(config, self.id(0)))

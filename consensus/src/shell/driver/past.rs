@@ -6,9 +6,8 @@
 use super::{RaftTask, Saved};
 use crate::pulses::Pulse;
 use crate::raft::RaftWire;
-use crate::raft::refound::newest;
 use crate::store::{self, Batch};
-use cluster::config::{Command, Level};
+use cluster::config::Command;
 use cluster::ids::{Incarnation, NodeId};
 use cluster::node::{LostState, Obstacle};
 use cluster::prng::Prng;
@@ -21,9 +20,8 @@ const SKIPPED_MAX: u64 = 1 << 16;
 /// Chooses the incarnation with which a process begins. After a restore, the next number may be
 /// that of a process which the cluster still counts as up. So each start skips some at random.
 pub(super) fn first_incarnation(saved: &store::Saved, seed: u64) -> Incarnation {
-    // Without pulses, a node that loses its store could not learn how many it has skipped.
-    let has_pulses = newest(saved).is_ok_and(|config| config.level >= Level::MACHINES);
-    let skipped = if has_pulses {
+    // An empty store is that of a node that was never up, or has begun far above its old numbers.
+    let skipped = if saved.snapshot.index > 0 {
         Prng::new(seed).below(SKIPPED_MAX)
     } else {
         0
@@ -104,7 +102,7 @@ impl RaftTask {
 
     fn send_pulse(&mut self, to: NodeId) {
         let machine = self.core.newest_machine();
-        if to != self.shared.me && machine.config.level >= Level::MACHINES {
+        if to != self.shared.me && !machine.config.nodes.is_empty() {
             let pulse = self.pulses.pulse(self.shared.clock.now(), to, machine);
             self.shared.send(to, Channel::Raft, &RaftWire::Pulse(pulse));
         }

@@ -4,7 +4,7 @@
 use super::{Problem, ProblemCode, Severity, Status, answer, list};
 use crate::report::problem::WithoutQuorum;
 use crate::report::sentence::Sentence;
-use cluster::Config;
+use cluster::config::{Config, Level};
 use cluster::node::{ColdStart, Findings, LostState, Obstacle};
 
 impl Status {
@@ -54,6 +54,9 @@ pub(super) fn describe(
             "not yet on this node: reads and writes wait until it has entered the cluster",
             starting(status),
         )
+    } else if config.level < Level::FLOOR && !config.nodes.is_empty() {
+        let writes = "no: reads and writes wait until a majority of the nodes runs this version";
+        ("waiting for the upgrade", writes, upgrade_waits(status))
     } else {
         let writes = "not on this node: reads and writes wait until it rejoins the cluster, and \
                       then continue without a remount";
@@ -211,6 +214,26 @@ fn state_lost(
     Problem::new(ProblemCode::StateLost, what, action)
 }
 
+fn voters(status: &Status) -> Vec<&str> {
+    let voting = status.nodes.iter().filter(|node| node.voter);
+    voting.map(|node| &*node.name).collect()
+}
+
+/// An older release has stored the cluster, and too few nodes have started since.
+fn upgrade_waits(status: &Status) -> Problem {
+    let voters = voters(status);
+    let what = format!(
+        "the upgrade of the cluster waits: node {} cannot reach a majority of the {} voters ({})",
+        status.node,
+        voters.len(),
+        list(&voters)
+    );
+    let action = "install this version on the other nodes, start pulsard there, and check the \
+                  network; if they are lost for good, 'pulsar recover' continues the cluster from \
+                  here";
+    Problem::new(ProblemCode::CutOff, what, action)
+}
+
 fn cut_off(status: &Status) -> Problem {
     // `pulsar recover` on a node without a configuration would continue from the worst state.
     if status.nodes.is_empty() {
@@ -220,12 +243,7 @@ fn cut_off(status: &Status) -> Problem {
         return Problem::new(ProblemCode::CutOff, what, action);
     }
 
-    let voters: Vec<&str> = status
-        .nodes
-        .iter()
-        .filter(|node| node.voter)
-        .map(|node| &*node.name)
-        .collect();
+    let voters = voters(status);
     let what = format!(
         "node {} cannot reach the leader, or a majority of the {} voters ({})",
         status.node,
