@@ -194,9 +194,6 @@ pub enum Obstacle {
     Stores(Vec<String>),
     /// A disk is missing, or knows another configuration than the rest.
     DisksDiffer,
-    /// The cluster runs, but this node's log lacks entries that it has acknowledged. A leader of
-    /// version 1.0.0-rc.1 does not send them again.
-    OldLog,
 }
 
 /// Why a configuration change did not happen.

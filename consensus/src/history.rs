@@ -4,7 +4,7 @@
 //! goes back in time: a restored one can help to commit a second history with the same numbers.
 //!
 //! Invariants:
-//! - The chain begins with the first entry at `Level::MACHINES`, so all nodes compute the same one.
+//! - All nodes begin the chain with the same entry, so they compute the same one.
 //! - It outlives the log. It keeps the last entries, and those that began the last epochs.
 //!
 //! Excludes: what a node does about a difference (`raft::past`).

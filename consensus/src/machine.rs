@@ -8,10 +8,11 @@
 //!
 //! Excludes: how nodes agree on the order of requests (`raft`).
 
+mod legacy;
+
 use crate::history::History;
 use cluster::VecMap;
-use cluster::config::stored::Config2;
-use cluster::config::{Applied, Command, Config, Level};
+use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -70,16 +71,6 @@ impl Machine {
         }
     }
 
-    /// Decodes a state of version 2.
-    pub(crate) fn decode_2(bytes: &[u8]) -> Result<Machine, cluster::DecodeError> {
-        let (config, answers): (Config2, _) = postcard::from_bytes(bytes)?;
-        Ok(Machine {
-            config: config.into(),
-            answers,
-            history: History::default(),
-        })
-    }
-
     /// Applies a request, or returns the earlier reply if it was applied before. Returns `None` for
     /// an outdated request, because no caller waits for its reply.
     pub fn apply(&mut self, request: &Request) -> Option<Applied> {
@@ -114,7 +105,7 @@ impl Machine {
 
     /// Adds an applied entry to the history. `before` is the epoch before that entry.
     pub(crate) fn record(&mut self, index: u64, term: u64, data: &[u8], before: Epoch) {
-        if self.config.level >= Level::MACHINES {
+        if legacy::has_history(&self.config) {
             let begins_epoch = self.config.epoch != before;
             self.history.record(index, term, data, begins_epoch);
         }

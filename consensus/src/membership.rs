@@ -78,12 +78,6 @@ pub enum Wire {
 }
 
 impl Wire {
-    /// Decodes a message. That of an earlier release lacks up to three fields, and a zero stands
-    /// for an empty one.
-    pub fn decode(bytes: &[u8]) -> Result<Wire, cluster::DecodeError> {
-        postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0; 3]].concat()))
-    }
-
     /// The epoch that the message names.
     fn epoch(&self) -> Epoch {
         match self {
@@ -94,7 +88,7 @@ impl Wire {
     }
 }
 
-/// Reports that a node is alive.
+/// Reports that a node is alive. Each node fills the two options, which only keep the encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The node's incarnation.
@@ -113,8 +107,7 @@ pub struct Heartbeat {
     pub layer: Layer,
     /// Nodes whose processes have exited, with the last incarnation of each.
     pub gone: Vec<(NodeId, Incarnation)>,
-    /// The peers that the node cannot reach. Earlier releases end before this field or the next, so
-    /// new fields go last.
+    /// The peers that the node cannot reach.
     pub paths: Option<PathReport>,
     /// The loss and the traffic on the paths to the peers.
     pub rates: VecMap<NodeId, Rates>,
@@ -139,7 +132,7 @@ pub struct Grant {
     pub epoch: Epoch,
     /// How far all nodes have recovered in it.
     pub recovered: Layer,
-    /// The lossy paths of the cluster. Earlier releases end before this field.
+    /// The lossy paths of the cluster.
     pub lossy: Vec<PathLoss>,
 }
 

@@ -17,6 +17,7 @@
 //! Excludes: which nodes are alive (`membership`).
 
 pub(crate) mod cold_start;
+mod legacy;
 mod log;
 pub mod lost;
 pub(crate) mod past;
@@ -69,11 +70,11 @@ pub enum RaftWire {
     /// A `Request` that was forwarded once. It is not forwarded again.
     Forwarded(Request),
     /// The sender's knowledge of the configuration. Nodes send this while one of them has lost its
-    /// Raft state. Programs before version 1.0 drop this message and the next.
+    /// Raft state.
     Report(Report),
     /// Asks for a `Report`.
     Inquiry,
-    /// Compares the histories of two nodes. This message and the next need `Level::MACHINES`.
+    /// Compares the histories of two nodes.
     Compare(Comparison),
     /// Tells the receiver what the sender remembers of it.
     Pulse(Pulse),
@@ -167,8 +168,6 @@ pub struct RaftCore {
     /// Whether this node was the leader when it last handed out work.
     led: bool,
     snapshot_due: bool,
-    /// Whether the leader's last heartbeat has counted on entries that this node lacks.
-    pub(crate) lacks_entries: bool,
     /// Whether the leader knows this node by another Raft state, such as one that began after the
     /// backup from which this one comes.
     is_misnamed: bool,
@@ -248,7 +247,6 @@ impl RaftCore {
             timing,
             rng: Prng::new(seed ^ u64::from(me.0).wrapping_mul(0x9e37_79b9)),
             patience: 0,
-            lacks_entries: false,
             is_misnamed: false,
             peers: Peers::default(),
             age: Age::new(config.id, saved.counts.clone()),
@@ -818,7 +816,7 @@ impl RaftCore {
         let change = if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
             ConfChangeV2::parse_from_bytes(&entry.data)
         } else {
-            ConfChange::parse_from_bytes(&entry.data).map(|c| voters::upgrade(&c))
+            ConfChange::parse_from_bytes(&entry.data).map(|c| legacy::upgrade(&c))
         };
         let changed = match change {
             Ok(change) => self
@@ -918,25 +916,14 @@ pub fn bootstrap(config: Config, first: NodeId) -> Batch {
 /// Version 2 does not support leaving disks and nodes.
 const MACHINE_VERSION: u8 = 3;
 
-/// The levels that have a feature bit, from the lowest bit up. The bits follow the version. A
-/// program refuses a state with a bit that it does not know. The sections name each higher level.
-const FEATURES: [Level; 4] = [
-    Level::POOL,
-    Level::SHRINKING,
-    Level::SAFEGUARDS,
-    Level::PLANNER,
-];
-/// The feature bit of a state that begins with its history.
-const HAS_HISTORY: u64 = 1 << FEATURES.len();
+/// The feature bit of a state that begins with its history. The bits follow the version, and a
+/// program refuses a state with a bit that it does not know.
+const HAS_HISTORY: u64 = 1 << legacy::LEVELS_WITH_BITS.len();
 const FEATURES_KNOWN: u64 = HAS_HISTORY | (HAS_HISTORY - 1);
 
 pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
-    let reached = FEATURES
-        .iter()
-        .filter(|level| machine.config.level >= **level)
-        .count();
-    let levels = (1u64 << reached) - 1;
+    let levels = legacy::bits_of(machine.config.level);
     if machine.history == History::default() {
         bytes.extend_from_slice(&levels.to_le_bytes());
     } else {

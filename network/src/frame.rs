@@ -244,7 +244,6 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io:
 mod tests {
     use super::*;
 
-    /// An older node refuses parts that are not single blocks.
     #[tokio::test]
     async fn runs_travel_as_single_blocks() {
         for blocks in [3, 300] {

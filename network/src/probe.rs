@@ -4,8 +4,7 @@
 //! which returns it. A probe fills more than a packet, and travels on the connection that the
 //! layers use. It overtakes their data, so a full link does not delay it.
 //!
-//! A probe is a request for the member list (see `members`) with padding behind it. Earlier
-//! releases answer it with their member list.
+//! A probe is a request for the member list (see `members`) with padding behind it.
 //!
 //! Excludes: the loss of single packets (`measure`), and the reaction to a broken path
 //! (`consensus`).
@@ -113,11 +112,9 @@ async fn exchange(connection: &quinn::Connection, me: NodeId) -> io::Result<()> 
     let (mut send, mut recv) = connection.open_bi().await?;
     let _ = send.set_priority(PRIORITY);
 
-    // An earlier release stops reading after the number, so only the answer counts.
-    let _ = send
-        .write_all(&[&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat())
-        .await;
-    let _ = send.finish();
+    let probe = [&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat();
+    send.write_all(&probe).await?;
+    send.finish()?;
     let answer = recv
         .read_to_end(super::members::MEMBER_LIST_BYTES_MAX)
         .await

@@ -269,7 +269,7 @@ impl Writer {
         })
     }
 
-    /// Returns when the connection has ended. An older peer sends tickets for later handshakes,
+    /// Returns when the connection has ended. A peer of TLS may send tickets for later handshakes,
     /// which nobody needs.
     pub(super) async fn closed(&mut self) -> io::Error {
         loop {
@@ -518,7 +518,7 @@ mod tests {
         WRITES.map(|len| all.split_off(..len).unwrap())
     }
 
-    /// rustls stands for an older node. It changes its key between the writes.
+    /// rustls is the other end, and changes its key between the writes.
     #[tokio::test]
     async fn the_reader_understands_rustls() {
         for suite in ALL_CIPHER_SUITES

@@ -64,9 +64,8 @@ pub(super) struct Survey {
     pub(super) alive: Nodes,
     /// The nodes that show signs of life, members or not.
     pub(super) answering: Nodes,
-    /// The members whose heartbeats arrive, and whether those have reports. Earlier releases send
-    /// none.
-    heard: VecMap<NodeId, bool>,
+    /// The members whose heartbeats arrive.
+    heard: Nodes,
     broken: Pairs,
     unreached: Nodes,
     pub(super) lossy: Vec<PathLoss>,
@@ -108,8 +107,6 @@ impl Survey {
 pub(super) struct Price {
     /// Mirrors that would have no current copy within reach.
     stranded: usize,
-    /// Nodes of an earlier release, which would return at once.
-    restless: usize,
     members: usize,
     /// Lossy pairs that would remain. A bad link often breaks one of its paths before the others.
     weak: usize,
@@ -296,7 +293,7 @@ impl Membership {
         let own = self.paths.report(now, &self.config);
         let mut reports: VecMap<NodeId, &PathReport> = [(me, &own)].into();
         let mut members = Nodes::new();
-        let mut heard = VecMap::new();
+        let mut heard = Nodes::new();
         let mut broken = Pairs::new();
         for (id, info) in self
             .config
@@ -319,7 +316,7 @@ impl Membership {
             if let Some(peer) =
                 peer.filter(|_| last.is_some_and(|last| now.since(last) < timing.lease / 2))
             {
-                heard.insert(*id, peer.paths.is_some());
+                heard.insert(*id);
                 reports.extend(peer.paths.as_ref().map(|report| (*id, report)));
             } else if own.silent.contains(id)
                 && now.since(base.max(last.unwrap_or(base))) >= timing.lease + timing.heartbeat
@@ -347,7 +344,7 @@ impl Membership {
         }
 
         let answers = |node: &NodeId| {
-            heard.contains_key(node) || reports.values().any(|report| !report.silent.contains(node))
+            heard.contains(node) || reports.values().any(|report| !report.silent.contains(node))
         };
         let alive: Nodes = members.into_iter().filter(answers).chain([me]).collect();
         let answering = self.config.nodes.keys().copied().filter(answers).collect();
@@ -389,10 +386,6 @@ impl Membership {
 
         Price {
             stranded: count(&|of| of.is_subset(nodes)),
-            restless: nodes
-                .iter()
-                .filter(|node| survey.heard.get(node) == Some(&false))
-                .count(),
             members: members(&|_| true),
             weak: survey
                 .weak()
@@ -430,7 +423,7 @@ impl Membership {
         named.unwrap_or(&self.roles).contains(&role)
     }
 
-    /// The voters that the leader hears, and that read reports.
+    /// The voters that the leader hears.
     fn able_to_lead(&self, survey: &Survey) -> impl Iterator<Item = NodeId> {
         let votes = |node: &NodeId| {
             self.raft
@@ -438,11 +431,7 @@ impl Membership {
                 .iter()
                 .all(|quorum| quorum.nodes.contains(node))
         };
-        survey
-            .heard
-            .iter()
-            .filter(move |(node, reports)| **reports && votes(node))
-            .map(|(node, _)| *node)
+        survey.heard.iter().copied().filter(votes)
     }
 
     /// A voter that stays. If possible, this node can reach it, and it has disks.
@@ -463,8 +452,7 @@ impl Membership {
     /// outside.
     fn relief(&self, survey: &Survey, old: &Exclusion) -> Option<NodeId> {
         let is_well = |node: &NodeId| {
-            !survey.unreached.contains(node)
-                && (*node == self.me || survey.heard.contains_key(node))
+            !survey.unreached.contains(node) && (*node == self.me || survey.heard.contains(node))
         };
         let is_at_rest = || {
             let keeps_out = old

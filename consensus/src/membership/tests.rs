@@ -671,99 +671,30 @@ fn the_check_refuses_timings_that_overflow() {
 }
 
 #[test]
-fn heartbeats_cross_between_releases() {
-    type Earlier = (
-        u8,
-        Incarnation,
-        u64,
-        Instant,
-        Option<Instant>,
-        Duration,
-        Epoch,
-        Layer,
-        Vec<(NodeId, Incarnation)>,
-    );
+fn nothing_begins_an_epoch_below_the_floor() {
+    let mut leader = Leader::new(3, true);
+    let at_floor = Arc::new(leader.config.clone());
+    leader.config.level = Level::FIRST;
+    leader.step(0, Input::Config(Arc::new(leader.config.clone())));
+    leader.step(0, Input::Incarnation(Incarnation(2)));
 
-    let earlier: Earlier = (
-        0,
-        Incarnation(2),
-        5,
-        ms(1),
-        None,
-        Duration::ZERO,
-        Epoch(3),
-        Layer::Fs,
-        vec![(NodeId(3), Incarnation(1))],
-    );
-    let Ok(Wire::Heartbeat(heartbeat)) = Wire::decode(&postcard::to_vec(&earlier).unwrap()) else {
-        panic!("no heartbeat")
+    let proposals = |leader: &Leader| {
+        let is_proposal = |output: &&Output| matches!(output, Output::Propose(_));
+        Vec::from_iter(leader.out.iter().filter(is_proposal).cloned())
     };
-
-    assert_eq!((&heartbeat.gone, &heartbeat.paths), (&earlier.8, &None));
-    let paths = Some(PathReport {
-        silent: [NodeId(4)].into(),
-        ..PathReport::default()
-    });
-    let with_paths = (earlier, paths.clone());
-    let heartbeat = Heartbeat { paths, ..heartbeat };
-    assert_eq!(
-        Wire::decode(&postcard::to_vec(&with_paths).unwrap()),
-        Ok(Wire::Heartbeat(heartbeat.clone()))
-    );
-
-    let rates = [(
-        NodeId(4),
-        Rates {
-            loss: PacketLoss(40),
-            kb_per_s: 7,
-        },
-    )]
-    .into();
-
-    let roles = Some([Role::Mounts].into());
-    let wire = Wire::Heartbeat(Heartbeat {
-        rates,
-        roles,
-        ..heartbeat
-    });
-    let bytes = postcard::to_vec(&wire).unwrap();
-    assert_eq!(postcard::from_bytes(&bytes), Ok(with_paths.0.clone()));
-    assert_eq!(
-        (postcard::from_bytes(&bytes), Wire::decode(&bytes)),
-        (Ok(with_paths), Ok(wire))
-    );
-}
-
-#[test]
-fn grants_cross_between_releases() {
-    let earlier = (
-        1u8,
-        5u64,
-        Incarnation(2),
-        ms(1),
-        Duration::from_secs(2),
-        ms(2),
-        Epoch(3),
-        Layer::Fs,
-    );
-    let Ok(Wire::Grant(grant)) = Wire::decode(&postcard::to_vec(&earlier).unwrap()) else {
-        panic!("no grant")
+    for at in (100..10_000).step_by(100) {
+        leader.beat(at, 2, 5, Some(at));
+        assert_eq!(proposals(&leader), []);
+    }
+    let up = Command::NodeUp {
+        node: NodeId(1),
+        incarnation: Incarnation(2),
+        addr: "h1:1".into(),
     };
+    assert!(leader.core.holds_back(&up));
 
-    assert_eq!((grant.recovered, &grant.lossy[..]), (Layer::Fs, &[][..]));
-    let wire = Wire::Grant(Grant {
-        lossy: vec![PathLoss {
-            from: NodeId(1),
-            to: NodeId(2),
-            loss: PacketLoss(40),
-        }],
-        ..grant
-    });
-    let bytes = postcard::to_vec(&wire).unwrap();
-    assert_eq!(
-        (postcard::from_bytes(&bytes), Wire::decode(&bytes)),
-        (Ok(earlier), Ok(wire))
-    );
+    leader.step(10_000, Input::Config(at_floor));
+    assert_eq!(proposals(&leader), [Output::Propose(up)]);
 }
 
 /// Only n2 notices the fault, so n3 asks to return at once.

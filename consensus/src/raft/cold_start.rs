@@ -188,7 +188,7 @@ impl RaftCore {
         if self.age.counter.is_restored() {
             return self.hears_all_nodes() && !self.is_behind();
         }
-        // For rc.4: below level 15, nobody can testify.
+        // Window rc.4: below level 15, nobody can testify.
         if !self.has_counts() {
             return true;
         }
@@ -342,7 +342,7 @@ impl RaftCore {
         }
 
         let config = &self.machine.config;
-        // For rc.4: below level 15, a member answers only with its stamp.
+        // Window rc.4: below level 15, a member answers only with its stamp.
         if !self.has_counts() {
             let is_silent = |peer: &NodeId| *peer != self.me() && self.applied_by(*peer).is_none();
             return config.up().iter().any(is_silent);

@@ -27,7 +27,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{GetEntriesContext, INVALID_ID, INVALID_INDEX, StateRole};
 use serde::{Deserialize, Serialize};
 
-/// The field of the crate's message that holds the stamp. Earlier releases skip it.
+/// The field of the crate's message that holds the stamp.
 const STAMP_FIELD: u32 = 100;
 /// A node without a leader sends its stamp once in so many ticks.
 pub(super) const ROUND_TICKS: u64 = 5;
@@ -46,7 +46,7 @@ pub struct Stamp {
     has_leader: bool,
 }
 
-/// A message by which two nodes compare their histories. It needs `Level::MACHINES`.
+/// A message by which two nodes compare their histories.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comparison {
     /// The sender has no leader, answers a node without one, sends a request next, or asks the
@@ -83,7 +83,7 @@ fn stamp_of(message: &Message) -> Option<Stamp> {
 }
 
 impl RaftCore {
-    /// This node's stamp. `None` below `Level::MACHINES`.
+    /// This node's stamp. `None` until its history has begun.
     pub(crate) fn stamp(&self) -> Option<Stamp> {
         let machine = self.newest_machine();
         Some(Stamp {
@@ -356,11 +356,8 @@ impl RaftCore {
         let has_other_base = base.is_some_and(|base| self.contradicts(base));
         let log = &self.raw.raft.raft_log;
         match kind {
-            MessageType::MsgHeartbeat => {
-                self.lacks_entries = message.commit > log.last_index() || has_other_base;
-                if self.lacks_entries {
-                    return self.reject(&message);
-                }
+            MessageType::MsgHeartbeat if message.commit > log.last_index() || has_other_base => {
+                return self.reject(&message);
             }
             MessageType::MsgAppend if log.match_term(message.index, message.log_term) => {
                 if has_other_base {

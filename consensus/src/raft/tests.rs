@@ -587,3 +587,26 @@ fn silent_node_never_gets_the_decisive_vote() {
     net.run(60);
     assert_eq!(net.cores[&leader].status().quorums, [quorum(&[leader])]);
 }
+
+#[test]
+fn a_snapshot_follows_each_raise() {
+    let mut net = Net::with(config_at_first_level());
+    net.run(30);
+    for number in 1.. {
+        let core = net.cores.get_mut(&1).unwrap();
+        if core.machine().config.level == Level::OWN {
+            break;
+        }
+        assert!(core.propose(&Request {
+            origin: NodeId(1),
+            life: Incarnation(1),
+            number,
+            done: 0,
+            command: core.machine().config.raise(),
+        }));
+        net.run(2);
+
+        let stored = decode_machine(&net.stores[&1].snapshot.machine).unwrap();
+        assert_eq!(&stored, net.cores[&1].machine());
+    }
+}

@@ -11,7 +11,7 @@ use cluster::VecSet;
 use cluster::config::Config;
 use cluster::ids::NodeId;
 use raft::eraftpb::{
-    ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
 use std::collections::BTreeSet;
 
@@ -153,17 +153,4 @@ pub(super) fn voters_after(cs: &ConfState, change: &ConfChangeV2) -> BTreeSet<u6
         };
     }
     voters
-}
-
-/// Converts the older encoding of a change to the newer one.
-pub(super) fn upgrade(change: &ConfChange) -> ConfChangeV2 {
-    let single = ConfChangeSingle {
-        change_type: change.change_type,
-        node_id: change.node_id,
-        ..ConfChangeSingle::default()
-    };
-    ConfChangeV2 {
-        changes: vec![single].into(),
-        ..ConfChangeV2::default()
-    }
 }

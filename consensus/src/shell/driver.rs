@@ -20,7 +20,7 @@ mod step_back;
 
 use crate::counts::RunNote;
 use crate::machine::{Machine, REQUESTS_MAX, Request};
-use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
+use crate::membership::{Input, Membership, Output, voters_wanted};
 use crate::pulses::Pulses;
 use crate::raft::cold_start::ProceedError;
 use crate::raft::lost::{OnDisks, Report, Verdict, judge};
@@ -741,7 +741,7 @@ impl Receiver for Incoming {
         };
         match self.channel {
             Channel::Membership => {
-                if let Some(wire) = well_formed(from, Wire::decode(&message.head)) {
+                if let Some(wire) = well_formed(from, postcard::from_bytes(&message.head)) {
                     shared.step(Input::Message {
                         from: from.node,
                         wire,
@@ -929,7 +929,7 @@ impl RaftTask {
             .map(|(node, (report, _))| (*node, report.clone()));
         let reports: VecMap<NodeId, Report> = others.chain([(me, own.clone())]).collect();
         if !reports.values().any(Report::is_lost) {
-            return self.old_state();
+            return None;
         }
 
         let stored = &self.core.machine().config;

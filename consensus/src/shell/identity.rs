@@ -33,12 +33,6 @@ pub enum IdentityError {
     /// The text is not a valid token.
     #[error("this is not a join token: {0}; copy the whole line that `pulsar token` printed")]
     JoinToken(&'static str),
-    /// The token has the form of an earlier release.
-    #[error(
-        "an earlier release printed this token; run `pulsar token` on an upgraded node, and use \
-         the new one"
-    )]
-    FormerToken,
 }
 
 /// Random bytes from the operating system.
@@ -219,7 +213,6 @@ impl Proof {
 /// The maximum number of members that a token names.
 pub const TOKEN_MEMBERS_MAX: usize = 3;
 pub(crate) const TOKEN_PREFIX: &str = "pulsar-join-2-";
-const FORMER_PREFIX: &str = "pulsar-join-1-";
 pub(crate) const TOKEN_CHECK_BYTES: usize = 4;
 
 impl JoinToken {
@@ -267,12 +260,8 @@ impl JoinToken {
 
     /// Decodes a token from its string.
     pub fn parse(text: &str) -> Result<Self, IdentityError> {
-        let text = text.trim();
-        if text.starts_with(FORMER_PREFIX) {
-            return Err(IdentityError::FormerToken);
-        }
-
         let text = text
+            .trim()
             .strip_prefix(TOKEN_PREFIX)
             .ok_or(IdentityError::JoinToken("it has the wrong prefix"))?;
         let bytes =

@@ -11,7 +11,6 @@
 //!    and keys. If the join is refused, it replies with the reason.
 //!
 //! A machine with disks of this cluster first sends an empty request, and gets the configuration.
-//! An older member cannot decode that request, so it admits nobody who would erase a disk unjudged.
 //! A [`Succession`] may then follow the level.
 //!
 //! Excludes: the format of a token (`identity`), how the new node comes up (`membership`, when its
@@ -65,6 +64,12 @@ pub enum JoinError {
     /// The cluster refused the join.
     #[error("the cluster refused: {0}")]
     Refused(String),
+    /// The cluster runs below [`Level::FLOOR`].
+    #[error(
+        "a release older than 1.0.0-rc.4 still holds the cluster back, and this version cannot \
+         join it. Either upgrade all nodes to 1.0.0-rc.4 first, or upgrade with all nodes stopped"
+    )]
+    OlderCluster,
     /// The answer does not fit the request.
     #[error("a node sent an unexpected answer; check that it runs the same version")]
     Unexpected,
@@ -77,23 +82,10 @@ pub(crate) struct Request {
     addr: String,
 }
 
-impl Request {
-    /// Decodes a request, and the level and the claim after it. Older members ignore the bytes
-    /// that they do not know.
-    pub(crate) fn decode(
-        bytes: &[u8],
-    ) -> Result<(Request, Level, Option<Succession>), cluster::DecodeError> {
-        let (request, rest) = postcard::take_from_bytes(bytes)?;
-        if rest.is_empty() {
-            return Ok((request, Level::FIRST, None));
-        }
-        let (level, rest) = postcard::take_from_bytes(rest)?;
-        if rest.is_empty() {
-            return Ok((request, level, None));
-        }
-        Ok((request, level, postcard::from_bytes(rest)?))
-    }
+/// A request, with the level of the machine's program and its claim to a dead node's place.
+pub(crate) type FullRequest = (Request, Level, Option<Succession>);
 
+impl Request {
     fn command(&self, claim: Option<Succession>, token: [u8; 32]) -> Command {
         let Request { key, name, addr } = self.clone();
         match claim {
@@ -189,7 +181,7 @@ impl JoinServer {
                 .read_to_end(REQUEST_BYTES_MAX)
                 .await
                 .map_err(|e| e.to_string())?;
-            match Request::decode(&bytes) {
+            match postcard::from_bytes::<FullRequest>(&bytes) {
                 Ok((request, level, claim)) => {
                     self.admit(&cluster, request, level, claim, token).await
                 }
@@ -239,7 +231,6 @@ impl JoinServer {
             return Answer::Refused(why);
         }
 
-        // An older node stops at a command that it does not know, even at one that is refused.
         let config = Arc::clone(&cluster.view().borrow().config);
         if let Some(claim) = &claim
             && let Err(why) = config.check_succession(claim)
@@ -409,6 +400,7 @@ pub async fn join_as(
     claim: Option<&Succession>,
 ) -> Result<NodeId, JoinError> {
     let new = NewState::prepare(dir)?;
+    refuse_older_cluster(token).await?;
     let key = NodeKey::create()?;
     let request = (
         Request {
@@ -452,6 +444,15 @@ pub async fn join_as(
         members,
     })?;
     Ok(node)
+}
+
+/// An older cluster would admit this machine, whose daemon then could not start. The join itself
+/// meets and reports each other failure.
+async fn refuse_older_cluster(token: &JoinToken) -> Result<(), JoinError> {
+    match tokio::time::timeout(DIAL_TIME, fetch_config(token)).await {
+        Ok(Ok(config)) if config.level < Level::FLOOR => Err(JoinError::OlderCluster),
+        _ => Ok(()),
+    }
 }
 
 /// Asks for the current configuration. Changes nothing.
@@ -540,7 +541,6 @@ mod tests {
     use super::*;
     use crate::shell::launch::launch;
     use crate::shell::state;
-    use cluster::config::PoolCommand;
 
     fn request(node: u8) -> Request {
         Request {
@@ -550,19 +550,8 @@ mod tests {
         }
     }
 
-    /// Version 0.1.0 decodes a request in this way.
-    #[test]
-    fn old_members_ignore_the_level() {
-        let bytes = postcard::to_vec(&(request(2), Level::OWN)).unwrap();
-        assert_eq!(
-            postcard::from_bytes::<Request>(&bytes).unwrap().addr,
-            request(2).addr
-        );
-    }
-
-    /// A bare request is what version 0.1.0 sends.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_pool_keeps_old_versions_out() {
+    async fn a_new_cluster_keeps_older_programs_out() {
         let dir = tempfile::tempdir().unwrap();
         let addr = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
@@ -577,60 +566,15 @@ mod tests {
         let member = &token.members[0];
 
         cluster.view().wait_for(|view| view.member).await.unwrap();
-        let nodes = || {
-            cluster
-                .view()
-                .borrow()
-                .config
-                .nodes
-                .keys()
-                .copied()
-                .collect()
-        };
+        assert_eq!(cluster.view().borrow().config.level, Level::OWN);
 
-        assert!(matches!(
-            ask(&token, member, &request(2)).await,
-            Ok(Answer::Welcome(_))
-        ));
-
-        cluster
-            .propose(Command::Pool(PoolCommand::Enable(nodes())))
-            .await
-            .unwrap();
-
-        let before = nodes();
-        let answer = ask(&token, member, &request(3)).await;
+        let older: FullRequest = (request(2), Level::FLOOR, None);
+        let answer = ask(&token, member, &older).await;
         assert!(matches!(answer, Ok(Answer::Refused(why)) if why.contains("install version")));
-        assert_eq!(nodes(), before);
-        assert!(matches!(
-            ask(&token, member, &(request(3), Level::POOL)).await,
-            Ok(Answer::Welcome(_))
-        ));
+        assert_eq!(cluster.view().borrow().config.nodes.len(), 1);
 
-        cluster
-            .propose(Command::Pool(PoolCommand::EnableShrinking(nodes())))
-            .await
-            .unwrap();
-        assert!(matches!(
-            ask(&token, member, &(request(4), Level::POOL)).await,
-            Ok(Answer::Refused(_))
-        ));
-        assert!(matches!(
-            ask(&token, member, &(request(4), Level::SHRINKING)).await,
-            Ok(Answer::Welcome(_))
-        ));
-
-        cluster
-            .propose(Command::Pool(PoolCommand::EnableSafeguards(nodes())))
-            .await
-            .unwrap();
-        assert!(matches!(
-            ask(&token, member, &(request(5), Level::SHRINKING)).await,
-            Ok(Answer::Refused(_))
-        ));
-        assert!(matches!(
-            ask(&token, member, &(request(5), Level::OWN)).await,
-            Ok(Answer::Welcome(_))
-        ));
+        let own: FullRequest = (request(2), Level::OWN, None);
+        let answer = ask(&token, member, &own).await;
+        assert!(matches!(answer, Ok(Answer::Welcome(_))));
     }
 }

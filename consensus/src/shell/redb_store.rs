@@ -5,14 +5,15 @@
 //!
 //! Excludes: the search for damage (`integrity`).
 
+mod legacy;
+
 use super::patient_file::{Patience, PatientFile, WriteFailure};
 use crate::counts::Counts;
-use crate::machine::Request;
-use crate::store::{Batch, EntryKind, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
+use crate::store::{Batch, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
 use cluster::ids::Incarnation;
-use cluster::{BoxFuture, Command, watch};
+use cluster::{BoxFuture, watch};
 use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction,
+    Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -78,7 +79,7 @@ impl RedbStore {
                 .map(|v| decode::<u32>(v.value()))
                 .transpose()?;
             match version {
-                Some(1) => upgrade_first(&mut log)?,
+                Some(1) => legacy::upgrade_first(&mut log)?,
                 None | Some(2..=VERSION) => {}
                 Some(other) => {
                     let text = format!(
@@ -113,32 +114,6 @@ impl RedbStore {
     pub fn save_blocking(&self, batch: Batch) -> Result<(), StoreError> {
         save(&self.database, batch)
     }
-}
-
-/// Keeps the meaning of the commands in a log of version 1. The entries carry it themselves,
-/// because Raft copies them to other nodes. A later version of the store says that its program has
-/// applied the whole log with today's meaning.
-fn upgrade_first(log: &mut Table<'_, u64, &[u8]>) -> Result<(), StoreError> {
-    let mut changed = Vec::new();
-    for item in log.iter().map_err(failed)? {
-        let entry: LogEntry = decode(item.map_err(failed)?.1.value())?;
-        if entry.kind == EntryKind::Normal
-            && let Ok(mut request) = decode::<Request>(&entry.data)
-            && let Command::NodesDown { nodes } = request.command
-        {
-            request.command = Command::FirstNodesDown { nodes };
-            changed.push(LogEntry {
-                data: encode(&request)?,
-                ..entry
-            });
-        }
-    }
-
-    for entry in &changed {
-        log.insert(entry.index, encode(entry)?.as_slice())
-            .map_err(failed)?;
-    }
-    Ok(())
 }
 
 /// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a
@@ -260,6 +235,7 @@ mod tests {
     use super::*;
     use crate::raft::decode_machine;
     use crate::raft::refound::newest;
+    use crate::store::EntryKind;
 
     /// Logs of random commands that a release has applied (`tests/formats/logs.sh`). `version` is
     /// that of its store.

@@ -11,6 +11,8 @@
 //! bytes), and the rest in `postcard`, followed by the members at that time. It is written last. A
 //! directory without it was not completed, and can be used again.
 
+mod legacy;
+
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, random};
 use super::integrity;
 use super::redb_store::RedbStore;
@@ -445,16 +447,7 @@ pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, Sta
     let damaged = |_| StateError::Damaged(path.to_owned());
     let (mut identity, members) = postcard::take_from_bytes::<Identity>(body).map_err(damaged)?;
     identity.members = if members.is_empty() {
-        let peer = |addr: &String| PeerAddr {
-            addr: addr.clone(),
-            incarnation: Incarnation(0),
-            key: None,
-        };
-        identity
-            .peers
-            .iter()
-            .map(|(id, addr)| (*id, peer(addr)))
-            .collect()
+        legacy::members_of(&identity)
     } else {
         postcard::from_bytes(members).map_err(damaged)?
     };

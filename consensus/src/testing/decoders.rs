@@ -69,8 +69,8 @@ pub fn all() -> Vec<Decoder> {
         ),
         Decoder::new(
             "join-request",
-            |bytes| join::Request::decode(bytes).ok().map(drop),
-            [encode(&ones::<(join::Request, cluster::config::Level)>())],
+            |bytes| decode::<join::FullRequest>(bytes).map(drop),
+            [encode(&ones::<join::FullRequest>())],
         ),
         Decoder::new(
             "join-answer",

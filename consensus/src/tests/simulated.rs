@@ -87,10 +87,12 @@ struct World {
     /// Whether the test stands in for the layers: it then reports each layer as recovered when it
     /// is due.
     layers: bool,
+    /// The node whose next process cannot ask for a preview.
+    without_previews: Option<u32>,
 }
 
 impl World {
-    async fn new(seed: u64, level: Level) -> World {
+    async fn new(seed: u64) -> World {
         let mut config = Config::default();
         config.apply(&Command::Init {
             cluster: [3; 16],
@@ -104,7 +106,7 @@ impl World {
             node: NodeId(1),
             voter: true,
         });
-        cluster::testing::raise_to(&mut config, level);
+        config.raise_to(Level::OWN);
 
         let store = Arc::new(MemoryStore::new());
         store.save(bootstrap(config, NodeId(1))).await.unwrap();
@@ -119,6 +121,7 @@ impl World {
             lives: BTreeMap::new(),
             reports: Reports::default(),
             layers: true,
+            without_previews: None,
         };
 
         world.start(1);
@@ -130,11 +133,7 @@ impl World {
 
     /// Creates a cluster of `n` nodes, all up and recovered.
     async fn of(seed: u64, n: u32) -> World {
-        World::at(Level::OWN, seed, n).await
-    }
-
-    async fn at(level: Level, seed: u64, n: u32) -> World {
-        let mut world = World::new(seed, level).await;
+        let mut world = World::new(seed).await;
         for id in 2..=n {
             let join = Command::NodeJoin {
                 name: format!("n{id}"),
@@ -181,6 +180,10 @@ impl World {
                 i64::from(id) * 20,
             )
         });
+        let mut transport: Arc<dyn Transport> = self.net.endpoint(NodeId(id), Incarnation(*life));
+        if self.without_previews == Some(id) {
+            transport = Arc::new(full_stores::WithoutPreviews(transport));
+        }
         let node = start(Options {
             me: NodeId(id),
             addr: None,
@@ -207,7 +210,7 @@ impl World {
                     full,
                 })
             },
-            transport: self.net.endpoint(NodeId(id), Incarnation(*life)),
+            transport,
             clock: Arc::new(clock.clone()),
             seed: 7,
             timing: Timing::default(),
@@ -829,7 +832,7 @@ async fn digests_reveal_a_changed_configuration() {
 
 #[tokio::test(start_paused = true)]
 async fn the_barrier_awaits_all_nodes_and_layers() {
-    let mut world = World::new(13, Level::OWN).await;
+    let mut world = World::new(13).await;
     world.layers = false;
     let node = Arc::clone(&world.nodes[&1]);
     node.propose(Command::NodeJoin {

@@ -347,7 +347,7 @@ fn mounts_and_services_outweigh_the_leadership() {
     assert_eq!(
         action(&[], None),
         LeaderAction::Declares(vec![2]),
-        "an earlier release names no roles"
+        "unknown roles decide nothing"
     );
 }
 

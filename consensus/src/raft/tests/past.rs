@@ -7,7 +7,7 @@ use crate::raft::past::Comparison;
 /// snapshot of a longer one.
 fn after(seed: u64, steps: u64) -> Net {
     let mut config = first_config();
-    config.level = Level::MACHINES;
+    config.level = Level::FLOOR;
     let mut net = Net::with(config);
     net.grow();
 
@@ -100,7 +100,7 @@ fn a_late_node_follows_or_reports_splits() {
 #[test]
 fn the_only_voter_awaits_a_later_state() {
     let mut config = first_config();
-    config.level = Level::MACHINES;
+    config.level = Level::FLOOR;
     let mut net = Net::with(config);
     net.run(30);
     let join = Command::NodeJoin {

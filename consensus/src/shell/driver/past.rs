@@ -1,5 +1,4 @@
-//! Keeps a node that was rolled back from using an incarnation or a request's number twice, and
-//! says why it waits.
+//! Keeps a node that was rolled back from using an incarnation or a request's number twice.
 //!
 //! Excludes: its log (`raft::past`), and the proof of a rollback (`pulses`).
 
@@ -9,7 +8,6 @@ use crate::raft::RaftWire;
 use crate::store::{self, Batch};
 use cluster::config::Command;
 use cluster::ids::{Incarnation, NodeId};
-use cluster::node::{LostState, Obstacle};
 use cluster::prng::Prng;
 use cluster::transport::{Channel, Peer};
 use std::sync::atomic::Ordering;
@@ -63,14 +61,6 @@ impl RaftTask {
             requests.last = requests.last.max(last.1);
             requests.waiting.clear();
         }
-    }
-
-    /// Why this node waits, if its Raft state is old but not lost.
-    pub(super) fn old_state(&self) -> Option<LostState> {
-        self.core.lacks_entries.then(|| LostState {
-            obstacle: Obstacle::OldLog,
-            ..LostState::default()
-        })
     }
 
     /// The command that makes this node a new voter, if it needs one.

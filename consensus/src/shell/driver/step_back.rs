@@ -90,7 +90,7 @@ impl RaftTask {
 
     fn patience(&self) -> Duration {
         let timing = self.shared.timing();
-        // For rc.4: below level 15, a crash after a preview costs the node its store.
+        // Window rc.4: below level 15, a crash after a preview costs the node its store.
         let keeps_store = self.core.machine().config.level >= Level::GUARDS;
         if keeps_store && !self.core.status().leading {
             timing.heartbeat

@@ -1,6 +1,42 @@
 //! Nodes cannot save their state, while the cluster makes changes that begin no epoch.
 
 use super::*;
+use crate::raft::RaftWire;
+use crate::raft::past::Comparison;
+use cluster::MemberList;
+use cluster::transport::{PathFault, PeerWatcher};
+
+/// Loses each question for a preview.
+pub(super) struct WithoutPreviews(pub(super) Arc<dyn Transport>);
+
+impl Transport for WithoutPreviews {
+    fn local(&self) -> NodeId {
+        self.0.local()
+    }
+
+    fn send(&self, to: NodeId, channel: Channel, message: Message) {
+        let wire = postcard::from_bytes(&message.head);
+        if channel != Channel::Raft || !matches!(wire, Ok(RaftWire::Compare(Comparison::Ask(_)))) {
+            self.0.send(to, channel, message);
+        }
+    }
+
+    fn register(&self, channel: Channel, receiver: Arc<dyn Receiver>) {
+        self.0.register(channel, receiver);
+    }
+
+    fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
+        self.0.configure(incarnation, member_list);
+    }
+
+    fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
+        self.0.watch(watcher);
+    }
+
+    fn path_faults(&self) -> VecMap<NodeId, PathFault> {
+        self.0.path_faults()
+    }
+}
 
 impl World {
     /// Proposes such a change on a node, and does not wait for it.
@@ -52,13 +88,17 @@ async fn a_sick_node_follows_in_memory() {
     }
 }
 
-/// A cluster without a history cannot check a preview.
 #[tokio::test(start_paused = true)]
 async fn a_node_without_previews_steps_back() {
-    let mut world = World::at(Level::HOLDS, 30, 5).await;
+    let mut world = World::of(30, 5).await;
     let [healthy, full, dead, ..] = world.followers()[..] else {
         unreachable!("four nodes follow");
     };
+    world.without_previews = Some(full);
+    world.kill(full, true);
+    world.start(full);
+    world.settled(5).await;
+
     world.full[&full].send_replace(true);
     world.kill(dead, true);
 
@@ -156,7 +196,7 @@ async fn a_waiting_leader_keeps_its_log_short() {
 #[tokio::test(start_paused = true)]
 async fn two_sick_nodes_keep_their_mirror() {
     for delay_ms in [0, 40, 300, 1500, 5000] {
-        let world = past::upgrade(World::of(35, 5).await).await;
+        let world = past::after_a_second(World::of(35, 5).await).await;
         let leader = world.leader().unwrap();
         let sick = &world.followers()[..2];
         for id in sick {

@@ -2,26 +2,22 @@
 
 use super::*;
 use crate::raft::refound::refound;
-use cluster::config::Level;
 
 const A_WHILE: Duration = Duration::from_secs(15);
 
-async fn upgraded(seed: u64) -> World {
-    upgrade(World::of(seed, 3).await).await
+async fn of_three(seed: u64) -> World {
+    after_a_second(World::of(seed, 3).await).await
 }
 
-pub(super) async fn upgrade(world: World) -> World {
-    while world.view(1).unwrap().config.level < Level::MACHINES {
-        let raise = world.view(1).unwrap().config.raise();
-        world.nodes[&1].propose(raise).await.unwrap();
-    }
+/// Gives the nodes the time to exchange their stamps and pulses.
+pub(super) async fn after_a_second(world: World) -> World {
     tokio::time::sleep(Duration::from_secs(1)).await;
     world
 }
 
 /// Only n1 knows that n3 has died. Then n2 is restored, and continues with n3.
 async fn forked(seed: u64) -> World {
-    let mut world = upgraded(seed).await;
+    let mut world = of_three(seed).await;
     let backup = Arc::new(MemoryStore::with(world.stores[&2].load().unwrap()));
     world.kill(3, true);
     world.settled(2).await;
@@ -56,7 +52,7 @@ async fn rejoin(world: &mut World, id: u32) {
 async fn a_restored_node_repeats_no_incarnation() {
     for seed in 0..12 {
         let id = 1 + seed as u32 % 3;
-        let mut world = upgraded(seed).await;
+        let mut world = of_three(seed).await;
         let backup = world.backup(id).await;
         world.kill(id, true);
         if seed % 2 == 0 {
@@ -131,7 +127,7 @@ async fn restarted_pair(seed: u64, is_restored: bool) -> World {
         blocks: None,
     };
     world.nodes[&1].propose(mkfs).await.unwrap();
-    let mut world = upgrade(world).await;
+    let mut world = after_a_second(world).await;
 
     // No epoch follows the backup, so no disk could tell its own age.
     let backup = Arc::new(MemoryStore::with(world.stores[&1].load().unwrap()));

@@ -187,7 +187,7 @@ fn state_lost(
         Obstacle::Silent(nodes) => (
             format!("{cause}, and there is no answer from {}", list(nodes)),
             format!(
-                "start pulsard 1.0.0-rc.1 or later on {}, and check the network; only if that is \
+                "start pulsard on {}, and check the network; only if that is \
                  impossible and no majority runs elsewhere: {recover}",
                 list(nodes)
             )
@@ -203,11 +203,6 @@ fn state_lost(
         Obstacle::DisksDiffer => (
             format!("{cause}, and the disks do not all carry the same configuration"),
             recover.into(),
-        ),
-        Obstacle::OldLog => (
-            "raft.redb on this node is older than the one that it has used before".into(),
-            "wait a few seconds; if this stays, upgrade the other nodes, or restart the leader"
-                .into(),
         ),
     };
 
@@ -358,11 +353,22 @@ mod tests {
     }
 
     #[test]
+    fn a_waiting_upgrade_says_what_it_needs() {
+        let mut config = three();
+        config.level = cluster::config::Level::FIRST;
+        config.nodes.get_mut(&NodeId(1)).unwrap().up = false;
+        let status = assess(&view(config), &Facts::default());
+        let mut problems = status.problems.iter();
+        let waits = problems.find(|problem| problem.code_name() == "cut_off");
+        assert!(waits.unwrap().action.starts_with("install this version"));
+    }
+
+    #[test]
     fn an_old_configuration_gives_no_advice() {
         let mut config = three();
         config.nodes.get_mut(&cluster::NodeId(2)).unwrap().up = false;
         let lost_state = Some(LostState {
-            obstacle: Obstacle::OldLog,
+            obstacle: Obstacle::Unknown,
             ..LostState::default()
         });
         let findings = [(
@@ -387,7 +393,7 @@ mod tests {
             ["state_lost"]
         );
         assert!(
-            problems[0].action.contains("restart the leader"),
+            problems[0].action.contains("on a node with disks"),
             "{problems:?}"
         );
     }
