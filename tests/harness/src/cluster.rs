@@ -258,9 +258,17 @@ impl RealCluster {
     #[must_use]
     #[track_caller]
     pub fn stored(nodes: usize, fill: impl FnOnce(&Path)) -> RealCluster {
+        let cluster = Self::stopped(nodes, fill);
+        cluster.dev(&["up"]);
+        cluster
+    }
+
+    /// Like `stored`, but starts no node.
+    #[must_use]
+    #[track_caller]
+    pub fn stopped(nodes: usize, fill: impl FnOnce(&Path)) -> RealCluster {
         let cluster = Self::none(nodes);
         fill(&cluster.dir);
-        cluster.dev(&["up"]);
         cluster
     }
 

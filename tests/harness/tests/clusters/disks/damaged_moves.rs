@@ -5,7 +5,7 @@ mod lost_blocks;
 
 use crate::common::*;
 use crate::disks::damage::find_blocks;
-use crate::releases::upgrades::{THIRD_CANDIDATE, release, running};
+use crate::releases::upgrades::{THIRD_CANDIDATE, dev_with, release, running};
 use harness::cluster::{Options, RealCluster};
 use mirror::format::{Geometry, Label, TAGS_PER_BLOCK};
 use oracle::op::pattern;
@@ -217,10 +217,7 @@ fn the_upgrade_fills_hidden_holes() {
     };
     let (_installed, cluster) = running(&previous);
     let pair = Pair::of(cluster);
-    let dev = |verb: &str| {
-        let line = format!("'{previous}' dev --dir \"$PWD\" {verb} 1 2 3");
-        harness::cluster::sh(pair.cluster.dir(), &line);
-    };
+    let dev = |verb: &str| dev_with(&previous, &pair.cluster, &format!("{verb} 1 2 3"));
     dev("stop");
     dev("start");
     pair.cluster.wait_healthy();

@@ -5,7 +5,7 @@ use crate::common::*;
 use crate::recovery::cold_starts::start_in_the_past;
 use crate::recovery::pointers::has_problem;
 use crate::recovery::rollbacks::{back_up, restore};
-use crate::releases::upgrades::{SECOND_CANDIDATE, release, running};
+use crate::releases::upgrades::{SECOND_CANDIDATE, dev_with, release, running};
 use crate::workloads::checkpoints::has_criu;
 use crate::workloads::services::{add, on, owner_after, service, with_network};
 use crate::workloads::stores::Caller;
@@ -365,22 +365,23 @@ fn an_upgrade_repeats_no_earlier_revert() {
     let Some(previous) = release(WITHOUT_RECORDS) else {
         return;
     };
-    let (installed, cluster) = running(&previous);
+    let (_installed, cluster) = running(&previous);
     let cluster = with_three_copies(cluster);
     sh(&cluster.mount(1), "echo old | tee first second");
     on(&cluster, 1, "snapshot create dev@monday");
 
     let later = || write_synced(&cluster.mount(1).join("first"), b"later");
     restore_n2(&cluster, later);
-    let start = format!("./pulsar dev --dir '{}' start", cluster.dir().display());
-    sh(installed.path(), &format!("{start} 2 3; {start} 1"));
+    dev_with(&previous, &cluster, "start 2 3");
+    dev_with(&previous, &cluster, "start 1");
+    until_diverged(&cluster);
+    dev_with(&previous, &cluster, "kill 1 2 3");
+    cluster.start(&[1, 2, 3]);
     until_diverged(&cluster);
 
     let snapshot = cluster.mount(2).join(".snapshots/monday");
     let first = fs::File::open(snapshot.join("first")).unwrap();
     let second = fs::File::open(snapshot.join("second")).unwrap();
-    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
-    sh(installed.path(), &install);
     on(&cluster, 2, "restart");
     assert_eq!(std::io::read_to_string(first).unwrap(), "old\n");
 
@@ -392,7 +393,7 @@ fn an_upgrade_repeats_no_earlier_revert() {
 #[test]
 #[ignore = "long: builds an old release"]
 fn status_notes_each_outdated_node() {
-    let Some(previous) = release(WITHOUT_RECORDS) else {
+    let Some(previous) = release("last") else {
         return;
     };
     let (installed, cluster) = running(&previous);

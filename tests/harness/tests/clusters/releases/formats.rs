@@ -9,60 +9,47 @@ fn stored() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats")
 }
 
+/// The stopped cluster with this name.
+pub(super) fn unpack(name: &str) -> RealCluster {
+    let archive = stored().join(format!("{name}.tar.gz"));
+    RealCluster::stopped(3, |dir| {
+        let script = format!(
+            r#"tar -xzf '{}'; mkdir -p n1 n2 n3
+            sed -i "s|@DIR@|$PWD|g" state/n?/pulsar.toml state/n?/data/mounts.json"#,
+            archive.display()
+        );
+        sh(dir, &script);
+    })
+}
+
+/// Describes all files below a directory.
+pub(super) fn manifest(dir: &Path, options: &str) -> String {
+    let line = format!("./manifest.sh '{}' {options}", dir.display());
+    sh(&stored(), &line)
+}
+
+/// Checks that each mount shows the whole contents of a stored cluster.
+#[track_caller]
+pub(super) fn compare(name: &str, manifest_options: &str, mounts: &[PathBuf]) {
+    let expected = sh(&stored(), &format!("gzip -dc {name}.manifest.gz"));
+    assert!(expected.lines().count() > 500, "{name} has its manifest");
+
+    for mount in mounts {
+        let found = manifest(mount, manifest_options);
+        for (found, expected) in found.lines().zip(expected.lines()) {
+            assert_eq!(found, expected, "{name}, in {}", mount.display());
+        }
+        assert_eq!(found.len(), expected.len(), "{name}, in {mount:?}");
+    }
+}
+
 /// Opens a stored cluster, and checks its whole contents on every node. Restarts it, and checks
 /// them again on one node.
-#[track_caller]
 fn opens(name: &str, manifest_options: &str) {
-    let stored = stored();
-    let cluster = RealCluster::stored(3, |dir| {
-        sh(
-            dir,
-            &format!(
-                "tar -xzf '{}'",
-                stored.join(format!("{name}.tar.gz")).display()
-            ),
-        );
-        sh(
-            dir,
-            &format!(
-                "sed -i 's|@DIR@|{}|g' state/n?/pulsar.toml state/n?/data/mounts.json",
-                dir.display()
-            ),
-        );
-    });
-
+    let cluster = unpack(name);
+    cluster.dev(&["up"]);
     cluster.wait_healthy();
-    let expected = sh(&stored, &format!("gzip -dc {name}.manifest.gz"));
-    assert!(
-        expected.lines().count() > 500,
-        "the manifest of {name} is there"
-    );
-
-    let compare = |when: &str, mounts: &[PathBuf]| {
-        for mount in mounts {
-            let found = sh(
-                &stored,
-                &format!("./manifest.sh '{}' {manifest_options}", mount.display()),
-            );
-            let differs = expected
-                .lines()
-                .zip(found.lines())
-                .find(|(expected, found)| expected != found);
-            assert!(
-                differs.is_none(),
-                "{name}, {when}, in {}: {differs:?}",
-                mount.display()
-            );
-            assert_eq!(
-                found.len(),
-                expected.len(),
-                "{name}, {when}, in {}",
-                mount.display()
-            );
-        }
-    };
-
-    compare("as stored", &cluster.mounts());
+    compare(name, manifest_options, &cluster.mounts());
     cluster.fsck(1);
 
     // The file system is writable, and opens again.
@@ -75,7 +62,7 @@ fn opens(name: &str, manifest_options: &str) {
 
     cluster.dev(&["down", "--keep"]);
     cluster.dev(&["up"]);
-    compare("after a restart", &[cluster.mount(2)]);
+    compare(name, manifest_options, &[cluster.mount(2)]);
 }
 
 #[test]

@@ -12,17 +12,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Starts the cluster that `tests/contract/clusters/write.sh` has stored for a release.
-fn open(release: &str) -> RealCluster {
+/// The stopped cluster that `tests/contract/clusters/write.sh` has stored for a release.
+pub(super) fn unpack(release: &str) -> RealCluster {
     let archive = contract::root().join(release).join("cluster.tar.xz");
     let program = fs::canonicalize(harness::cluster::pulsar()).expect("the program exists");
-    RealCluster::stored(3, |dir| {
-        // The daemons look for the stand-in for ssh in their `PATH`.
+    RealCluster::stopped(3, |dir| {
         let script = format!(
             r#"tar -xJf '{}'
             grep -rlIZ @DIR@ state --exclude='*.img' | xargs -0 sed -i "s|@DIR@|$PWD|g"
-            mkdir bin copy media; ln -s '{}' bin/pulsar
-            PATH=$PWD/bin:$PATH pulsar dev up --dir ."#,
+            mkdir -p bin copy media n1 n2 n3; ln -s '{}' bin/pulsar"#,
             archive.display(),
             program.display()
         );
@@ -30,9 +28,16 @@ fn open(release: &str) -> RealCluster {
     })
 }
 
+fn open(release: &str) -> RealCluster {
+    let cluster = unpack(release);
+    // The daemons look for the stand-in for ssh in their `PATH`.
+    sh(cluster.dir(), "PATH=$PWD/bin:$PATH pulsar dev up --dir .");
+    cluster
+}
+
 /// Checks that the cluster shows the files, snapshots, quotas, services, keys and volumes that the
 /// release has listed.
-fn compare_listing(cluster: &RealCluster, release: &str) {
+pub(super) fn compare_listing(cluster: &RealCluster, release: &str) {
     let root = contract::root();
     let expected = sh(root, &format!("gzip -dc {release}/cluster.listing.gz"));
     let found = sh(

@@ -3,8 +3,7 @@
 # all at once, boot again, and remove Pulsar.
 # Usage: long_packages.sh FILE [EARLIER], as root in an empty directory
 #
-# FILE is a Debian package, an RPM, a tarball or a program. With EARLIER, the cluster begins with that file of an earlier release.
-# A cluster of 1.0.0-rc.3 also gets a copy with a hidden hole, which the upgrade must heal.
+# FILE is a Debian package, an RPM, a tarball or a program. With EARLIER, the cluster begins with that file of the last release.
 TESTS=$(realpath "$(dirname "$0")/../../../..")
 . "$(dirname "$0")/machines.sh"
 # Earlier releases lack the usual options.
@@ -50,18 +49,16 @@ fill() {
         for name in $(seq 100); do seq $name >below/$name; done'
     on 2 sh -ec 'cd /mnt/kept; ln large link; ln -s below/7 symbolic; mkfifo fifo; chown 12:34 sparse; rm below/2*
         setfattr -n user.color -v blue large; setfacl -m u:12:rw below/1'
-    if on 1 pulsar snapshot --help >/dev/null 2>&1; then
-        on 1 pulsar snapshot create data before >/dev/null
-        on 1 /manifest.sh /mnt/.snapshots/before/kept >snapshot
-        on 3 sh -c 'echo later >>/mnt/kept/below/1'
-    fi
+    on 1 pulsar snapshot create data before >/dev/null
+    on 1 /manifest.sh /mnt/.snapshots/before/kept >snapshot
+    on 3 sh -c 'echo later >>/mnt/kept/below/1'
     on 3 /manifest.sh /mnt/kept >manifest
     (($(wc -l <manifest) > 180))
 }
 
 compare() {
     for node in 1 2 3; do on $node /manifest.sh /mnt/kept | diff manifest -; done
-    [ ! -e snapshot ] || on 2 /manifest.sh /mnt/.snapshots/before/kept | diff snapshot -
+    on 2 /manifest.sh /mnt/.snapshots/before/kept | diff snapshot -
 }
 
 # Locks a file, and prints the numbers of the lines that it has made durable there, until the file `end` exists.
@@ -92,42 +89,6 @@ judge_writers() {
     writers=()
 }
 
-# Runs a command of `hidden_hole.py` on the disks of the three machines.
-hole() { python3 "$TESTS/harness/tests/clusters/scripts/hidden_hole.py" "$1" root{1,2,3}/var/tmp/disk; }
-stop_all() { for node in 1 2 3; do on $node pulsar stop; done >/dev/null; }
-start_all() {
-    for node in 1 2 3; do on $node systemctl start --no-block pulsard; done
-    for node in 1 2 3; do soon on $node test -d /mnt/kept; soon is_well $node; done
-}
-
-# Version 1.0.0-rc.3 leaves a hole in a new copy wherever its source has lost a sector of tags, and reports nothing.
-hide_hole() {
-    on 1 sh -ec 'mkfs.pulsarfs holed; mkdir /holed; mount -t pulsarfs holed /holed' >/dev/null
-    # Small writes would leave the blocks in the logs.
-    hole write | on 1 sh -ec 'dd of=/holed/file bs=4M iflag=fullblock status=none; sync /holed/file /holed; umount /holed'
-    # The logs must no longer have the file's tags, because their replay would repair the damage.
-    stop_all; start_all; stop_all
-    hole damage
-    start_all
-    on 1 pulsar fs set holed copies=3 >/dev/null
-    for node in 1 2 3; do soon is_well $node; done
-    stop_all
-    hole lacking >lacking
-    start_all
-    (($(<lacking) > 0))
-}
-
-has_no_hole() { [ "$(hole lacking)" = 0 ]; }
-
-# Nothing reads the file before the disks have all its blocks, because a read would repair it too.
-judge_hole() {
-    soon has_no_hole
-    for node in 1 2 3; do
-        on $node sh -ec 'mkdir -p /holed; mount -t pulsarfs holed /holed >&2; cat /holed/file; umount /holed' | cmp - <(hole write)
-    done
-    on 1 pulsar fsck holed >/dev/null
-}
-
 is_well() { on "$1" pulsar status -x; }
 runs_installed() { on "$1" sh -c 'test "/proc/$(systemctl show --value -p MainPID pulsard)/exe" -ef /usr/sbin/pulsar'; }
 
@@ -137,21 +98,11 @@ replace_daemon() {
     [[ $pulsar = *.deb || $pulsar = *.rpm ]] || on "$1" pulsar restart >/dev/null
 }
 
-# Programs write on all machines meanwhile. Version 0.1.0 cannot hand its mounts over, so that machine has no writer.
+# Programs write on all machines meanwhile.
 upgrade() {
-    local node can_restart=true
-    [[ $(on "$1" pulsar --version) != *' 0.1.0'* ]] || can_restart=false
-    for node in 1 2 3; do
-        [ $node != "$1" ] || $can_restart || continue
-        start_writer $node
-    done
-    if $can_restart; then
-        replace_daemon "$1"
-    else
-        install_file "$1" "$pulsar"
-        on "$1" pulsar stop
-        on "$1" pulsar start
-    fi >/dev/null
+    local node
+    for node in 1 2 3; do start_writer $node; done
+    replace_daemon "$1" >/dev/null
     runs_installed "$1"
     soon on "$1" test -d /mnt/kept
     soon is_well "$1"
@@ -169,14 +120,6 @@ install_at_once() {
     for node in 1 2 3; do wait "${installers[node]}"; done
     for node in 1 2 3; do runs_installed $node; soon is_well $node; done
     judge_writers 1
-}
-
-# The first release cannot talk to any later one.
-upgrade_together() {
-    for node in 1 2 3; do install_file $node "$pulsar"; on $node pulsar stop; done >/dev/null
-    for node in 1 2 3; do on $node pulsar start; runs_installed $node; done >/dev/null
-    for node in 1 2 3; do soon on $node test -d /mnt/kept; soon is_well $node; done
-    on 1 pulsar fs set data limit=none >/dev/null
 }
 
 look_names_up() {
@@ -217,20 +160,12 @@ uninstall() {
 all() {
     fill
     compare
-    local has_hole=false
-    [[ $(on 1 pulsar --version) != *' 1.0.0-rc.3'* ]] || has_hole=true
-    if $has_hole; then hide_hole; fi
-    if on 1 pulsar recover --help >/dev/null 2>&1; then
-        for node in 1 2 3; do soon is_well $node; upgrade $node; done
-    else
-        upgrade_together
-    fi
-    if $has_hole; then judge_hole; fi
+    for node in 1 2 3; do soon is_well $node; upgrade $node; done
     compare
     grep -q pulsarfs root1/etc/updatedb.conf
     [ "$(on 2 pulsar status | grep -cF "version $(on 2 pulsar --version | cut -d' ' -f2-)")" = 3 ]
     # This needs the newest feature level.
-    soon on 1 pulsar fs set data events=on
+    soon on 1 pulsar fs set data mappings=shared
     on 1 pulsar docker enable >/dev/null
     install_at_once
     look_names_up

@@ -3,7 +3,6 @@
 
 use crate::common::{SOON, pulsar, refused, soon};
 use crate::failures::blocking::{Session, crash_at_once};
-use crate::releases::upgrades::{THIRD_CANDIDATE, release, running};
 use crate::semantics::kernels::source;
 use harness::cluster::{Options, RealCluster, sh, within};
 use std::fs;
@@ -111,31 +110,6 @@ fn dirsync_outlives_remounts_and_daemons() {
     pulsar(&cluster, 1, &["start"]);
     soon("the mount is back", shows_dirsync);
     assert!(survives_a_crash("after-kill"));
-}
-
-/// The new program is installed, but nobody has restarted the daemon yet.
-#[test]
-#[ignore = "long: builds an old release"]
-fn dirsync_warns_of_an_older_daemon() {
-    let Some(previous) = release(THIRD_CANDIDATE) else {
-        return;
-    };
-    let (installed, cluster) = running(&previous);
-    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
-    sh(installed.path(), &install);
-
-    let dir = path_in(&cluster, "n1");
-    let warns = || {
-        let remount = ["mount", "dev", &dir, "-o", "remount,dirsync"];
-        let output = cluster.pulsar(1, &remount).expect("the command ends");
-        assert_eq!(output.code, 0, "{}", output.errors);
-        output.errors.contains("after 'pulsar restart'")
-    };
-    assert!(warns());
-
-    pulsar(&cluster, 1, &["restart"]);
-    assert!(pulsar(&cluster, 1, &["status"]).contains("with dirsync"));
-    assert!(!warns());
 }
 
 /// The node is cut off while a change waits for the disks, and another node then changes the

@@ -1,7 +1,6 @@
 //! The setting `events`: its switch, the changes that no program of a node makes, and its costs.
 
 use crate::common::*;
-use crate::releases::upgrades::{SECOND_CANDIDATE, release, running};
 use harness::LATE;
 use harness::cluster::{Options, RealCluster, clock, sh};
 use harness::costs::Counts;
@@ -125,37 +124,6 @@ fn the_setting_switches_running_mounts() {
         assert!(messages(&cluster) > sent);
         sent = messages(&cluster);
     }
-}
-
-#[test]
-#[ignore = "long: needs root, /dev/fuse and the history"]
-fn events_wait_for_the_last_upgrade() {
-    let Some(previous) = release(SECOND_CANDIDATE) else {
-        return;
-    };
-    let (installed, cluster) = running(&previous);
-    let monitor = Monitor::start(&cluster.mount(2));
-    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
-    sh(installed.path(), &install);
-
-    for node in [1, 2] {
-        pulsar(&cluster, node, &["restart"]);
-        cluster.wait_healthy();
-    }
-    let switch_on = ["fs", "set", "dev", "events=on"];
-    refused(&cluster, 1, &switch_on, "upgrade or start n3");
-
-    pulsar(&cluster, 3, &["restart"]);
-    cluster.wait_healthy();
-    pulsar(&cluster, 1, &switch_on);
-
-    // The old version could not start any more, so the running daemon must stay.
-    let downgrade = format!("rm pulsar; cp '{previous}' pulsar");
-    sh(installed.path(), &downgrade);
-    refused(&cluster, 2, &["restart"], "cannot take over");
-    sh(installed.path(), &install);
-    sh(&cluster.mount(3), "echo a >new");
-    monitor.until("CLOSE_WRITE new");
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use crate::common::*;
 use crate::failures::blocking::worker;
 use crate::mounts::mounting::Tree;
-use crate::releases::upgrades::{SECOND_CANDIDATE, release, running};
 use harness::cluster::{Options, RealCluster, sh};
 use harness::locker::{Answer, Worker, ok};
 use nix::libc;
@@ -311,28 +310,6 @@ fn waiters_outlive_crashes_of_both_daemons() {
     waiters.commit(5);
     waiters.close();
     Users::start(&cluster.mount(1)).commit(6);
-}
-
-#[test]
-#[ignore = "long: needs root, /dev/fuse and the history"]
-fn upgraded_nodes_wait_for_old_ones() {
-    let Some(previous) = release(SECOND_CANDIDATE) else {
-        return;
-    };
-    let (installed, cluster) = running(&previous);
-    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
-    sh(installed.path(), &install);
-    pulsar(&cluster, 2, &["restart"]);
-    let (mut holders, waiters) = holders_and_waiters(&cluster);
-
-    // The new daemon takes the turn over from one that knew only locks.
-    pulsar(&cluster, 1, &["restart"]);
-    let mut neighbours = Users::start(&cluster.mount(1));
-    neighbours.commit(3);
-    holders.close();
-    waiters.see_waiting(&cluster);
-    neighbours.close();
-    waiters.expect("4");
 }
 
 #[test]
