@@ -61,8 +61,8 @@ pub enum Order {
         /// Take them back.
         cancel: bool,
     },
-    /// The same order. An older daemon refuses this variant, but would ignore the options of
-    /// [`crate::spec::Care`].
+    /// The same order.
+    // Window rc.4: its command wraps each order that has options of `Care`.
     WithCare(Box<Order>),
     /// Print all services as such a file.
     Print,
@@ -115,25 +115,6 @@ pub enum Order {
     },
     /// Print a line for each thing that would end on this node if it allowed only these users.
     TryConsent(Vec<String>),
-}
-
-impl Order {
-    /// Protects the order's options from a daemon that does not know them.
-    #[must_use]
-    pub fn for_any_daemon(self) -> Order {
-        let has_care = match &self {
-            Order::Add(_, spec) => spec.care.first_key().is_some(),
-            Order::Apply { entries, .. } => entries
-                .iter()
-                .any(|entry| entry.spec.care.first_key().is_some()),
-            _ => false,
-        };
-        if has_care {
-            Order::WithCare(self.into())
-        } else {
-            self
-        }
-    }
 }
 
 pub(crate) fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {

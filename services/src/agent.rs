@@ -277,9 +277,10 @@ impl Services {
     /// of all others. Serve no mount before this has returned. `has_locks`: see
     /// [`crate::has_resource_groups`].
     pub async fn resume(self: &Arc<Self>, has_locks: bool) {
-        let left = loop {
-            match self.machine.leftovers() {
-                Ok(left) => break left,
+        let look = || std::io::Result::Ok((self.machine.leftovers()?, self.machine.too_old()?));
+        let (left, too_old) = loop {
+            match look() {
+                Ok(found) => break found,
                 Err(error) => tracing::warn!("cannot look for services that still run: {error}"),
             }
             sleep(TICK).await;
@@ -297,8 +298,18 @@ impl Services {
         }
 
         let life = lock::life(&self.node);
+        for group in &too_old {
+            let text = format!(
+                "service {group} restarts, because a version before 1.0.0-rc.4 has started it, and \
+                 this one cannot continue it"
+            );
+            self.node
+                .events()
+                .add(node::report::events::Kind::Daemon, true, text);
+        }
         for group in &left {
             let life = life.filter(|life| Lock::of(group).is_held(&self.node, *life));
+            let life = life.filter(|_| !too_old.contains(group));
             match life {
                 Some(_) => self.set_stage(group, Stage::Held),
                 None => self.machine.strike(group),

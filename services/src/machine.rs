@@ -41,7 +41,8 @@ pub struct Means {
     pub late_hooks: BTreeMap<Name, u64>,
     /// The ways in which a service could run twice.
     pub holes: Holes,
-    /// Whether its version guards units, and would report the holes.
+    /// Always true.
+    // Window rc.4: without this, it warns that the node cannot guard its units.
     pub has_guards: bool,
     /// The size of its memory, if it has said that.
     pub memory_bytes: Option<u64>,
@@ -139,7 +140,7 @@ pub struct Survey {
     /// The units that have a fault.
     pub units: BTreeMap<String, UnitFault>,
     /// The stray instances on this node, and on the nodes that make no offer, by their services.
-    /// `None` comes from an older version.
+    /// `None` before its first look.
     pub stray_instances: Option<BTreeMap<Name, StrayInstance>>,
     /// See [`Machine::outside_writers`].
     pub outside_writers: BTreeMap<Name, String>,
@@ -319,6 +320,14 @@ pub trait Machine: Send + Sync {
     /// # Errors
     /// If the machine could not look. That says nothing about what is left.
     fn leftovers(&self) -> std::io::Result<Vec<Name>>;
+
+    /// Those of the leftovers whose supervisor is too old for this program.
+    ///
+    /// # Errors
+    /// If the machine could not look.
+    fn too_old(&self) -> std::io::Result<Vec<Name>> {
+        Ok(Vec::new())
+    }
 
     /// Starts a supervisor.
     fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>>;

@@ -205,8 +205,8 @@ pub struct Progress {
     pub reloads: BTreeMap<Name, (Edition, Result<(), String>)>,
     /// The addresses of each service that runs.
     pub addresses: BTreeMap<Name, Vec<Address>>,
-    /// Whether the supervisor knows [`crate::spec::Care`], maintenance, reloads and new addresses.
-    /// An older one would ignore them.
+    /// False in a record that a supervisor from before 1.0 has left, which lacks `has_served`.
+    // Window rc.4: without this, it refuses options of the service, and restarts it for an address.
     pub takes_care: bool,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,

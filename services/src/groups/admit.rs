@@ -1,5 +1,5 @@
-//! Refuses a change that would give two machines one address, take a healthy service down for good,
-//! or use an option that an older version would ignore.
+//! Refuses a change that would give two machines one address, or take a healthy service down for
+//! good.
 
 use super::catalog::{Catalog, Service};
 use super::lack::Lack;
@@ -175,45 +175,6 @@ impl World {
 }
 
 impl Services {
-    /// Refuses an option that a daemon or a supervisor of an older version would ignore.
-    pub(super) async fn admit_options(&self, world: &World, next: &Catalog) -> Outcome<()> {
-        for new in &next.services {
-            let old = world.catalog.get(&new.name);
-            let option = new.spec.care.first_key().filter(|_| {
-                old.is_none_or(|old| old.spec.care != new.spec.care || old.group != new.group)
-            });
-            let is_maintained = next.maintained.contains(&new.group)
-                && !world.catalog.maintained.contains(&new.group);
-            let is_reloaded = old.is_some_and(|old| old.reload != new.reload);
-            let what = match option {
-                Some("dir") => "a second directory".into(),
-                Some(key) => format!("the option {key}"),
-                None if is_maintained => "maintenance".into(),
-                None if is_reloaded => "a reload".into(),
-                None => continue,
-            };
-            let refuse = |why| {
-                Failure::new(format!(
-                    "service {}: {what} {why}; nothing was changed",
-                    new.name
-                ))
-            };
-
-            let supervisor = world
-                .live(&new.group)
-                .map(|record| &record.progress)
-                .filter(|progress| !progress.members.is_empty());
-            if option != Some("apart") && supervisor.is_some_and(|progress| !progress.takes_care) {
-                let group = &new.group;
-                return Err(refuse(format!(
-                    "needs a new keeper, because its group has run since before the upgrade; run \
-                     'pulsar ha move {group}', or stop and start it"
-                )));
-            }
-        }
-        Ok(())
-    }
-
     /// Lets all nodes rehearse the descriptions that `next` changes, and judges the change by their
     /// findings.
     pub(super) async fn admit_change(&self, world: &World, next: &Catalog) -> Outcome<()> {

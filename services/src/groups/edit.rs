@@ -49,15 +49,12 @@ pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     Ok(next)
 }
 
-/// Restarts each service with other addresses, unless it runs well under a supervisor that can
-/// change them. Older supervisors cannot.
+/// Restarts each service with other addresses, unless it runs well, so that its supervisor can
+/// change them.
 fn restart_for_addresses(world: &World, next: &mut Catalog) {
     for new in &mut next.services {
-        let can_change = world.is_ready(&new.name)
-            && world
-                .live(&new.group)
-                .is_some_and(|record| record.progress.takes_care)
-            && !world.catalog.maintained.contains(&new.group);
+        let can_change =
+            world.is_ready(&new.name) && !world.catalog.maintained.contains(&new.group);
         if !can_change
             && world
                 .catalog
@@ -425,7 +422,6 @@ impl Services {
         // This may take minutes, so other commands must not wait for it.
         let world = self.look().await?;
         if let Ok(next) = preview(&world, &change) {
-            Box::pin(self.admit_options(&world, &next)).await?;
             Box::pin(self.save_work(&world, &next, answers)).await?;
         }
 
@@ -624,17 +620,11 @@ mod tests {
     }
 
     #[test]
-    fn only_old_supervisors_restart_for_addresses() {
+    fn a_new_address_needs_no_restart() {
         let mut world = world("a.ip = '::2'");
         run_on(&mut world, 1, &["a"]);
-        let mut plan = |takes_care| {
-            for record in world.records.values_mut() {
-                record.progress.takes_care = takes_care;
-            }
-            world.plan_for(&applied(&world, "a.ip = '::3'")).concat()
-        };
-        assert_eq!(plan(true), "change a (ip), without a restart");
-        assert_eq!(plan(false), "change a (ip), and restart it");
+        let plan = world.plan_for(&applied(&world, "a.ip = '::3'"));
+        assert_eq!(plan.concat(), "change a (ip), without a restart");
     }
 
     #[test]

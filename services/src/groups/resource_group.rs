@@ -133,7 +133,6 @@ impl Services {
                     services: &self,
                     name: &name,
                     life,
-                    // An older supervisor keeps no epoch.
                     epoch: report.epoch.unwrap_or(self.node.config().epoch),
                 };
                 group

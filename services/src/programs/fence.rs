@@ -10,7 +10,7 @@ use crate::groups::catalog::{Home, Service};
 use crate::groups::world::World;
 use crate::language::Entry;
 use crate::spec::{Fence, Kind, Mistake, Spec};
-use crate::{Guarded, Means, Services, UnitFault};
+use crate::{Guarded, Services};
 use cluster::NodeId;
 use node::report::status::{Problem, ProblemCode, node_name};
 use std::collections::BTreeMap;
@@ -139,24 +139,11 @@ impl World {
 
     /// Finds a node on which anybody can start a service's unit.
     pub(crate) fn unguarded(&self, service: &Service) -> Option<Problem> {
-        let unit = service.spec.unit.as_ref()?;
-        let why = |node: NodeId, means: &Means| {
-            let has_unit =
-                means.has_systemd && means.survey.units.get(unit) != Some(&UnitFault::Missing);
-            let is_old =
-                !means.has_guards && has_unit && self.preference(node, &service.spec).is_some();
-            means
-                .holes
-                .unguarded
-                .get(&service.name)
-                .cloned()
-                .or_else(|| is_old.then(|| "it runs an older version".into()))
-        };
-
-        let (node, why) = self
-            .offers
-            .iter()
-            .find_map(|(node, offer)| Some((*node, why(*node, &offer.means)?)))?;
+        service.spec.unit.as_ref()?;
+        let (node, why) = self.offers.iter().find_map(|(node, offer)| {
+            let why = offer.means.holes.unguarded.get(&service.name)?;
+            Some((*node, why))
+        })?;
         let node = node_name(&self.config, node);
         let what = format!(
             "node {node} cannot prevent a second start of the unit of service {}: {why}",
@@ -231,19 +218,6 @@ mod tests {
             (fence_for(&new, Some(&old)), old.differences(&new)),
             (Fence::Checked, vec![("unfenced", true)])
         );
-    }
-
-    #[test]
-    fn an_older_node_has_no_guard() {
-        let mut world = world("a.on = 'n1, n2'");
-        world.catalog.services[0].spec.unit = Some("db.service".into());
-        for (old, warns) in [(2, true), (3, false)] {
-            for (node, offer) in &mut world.offers {
-                offer.means.has_systemd = true;
-                offer.means.has_guards = node.0 != old;
-            }
-            assert_eq!(world.unguarded(&world.catalog.services[0]).is_some(), warns);
-        }
     }
 
     #[test]

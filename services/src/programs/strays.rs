@@ -139,7 +139,7 @@ impl World {
     }
 
     fn is_blocked_by_any_instance(&self, node: NodeId, means: &Means, service: &Service) -> bool {
-        // An older version does not say where its instance works.
+        // A node that has not looked yet cannot say where its instance works.
         if means.survey.stray_instances.is_none() {
             return self.preference(node, &service.spec).is_some();
         }
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(blocker(&world), None);
 
         means(&mut world, 3).survey.stray_instances = None;
-        assert_eq!(blocker(&world), Some(NodeId(3)), "an older version");
+        assert_eq!(blocker(&world), Some(NodeId(3)), "it has not looked yet");
     }
 
     #[test]

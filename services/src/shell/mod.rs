@@ -145,14 +145,6 @@ pub struct Linux {
 impl Linux {
     /// A machine that allows no user yet.
     pub fn new(site: Site, node: &Node, mounts: ListMounts) -> Linux {
-        if unit::has_systemd() {
-            let supervisors = site.supervisors.clone();
-            let assistant = std::thread::Builder::new().spawn(move || supervisors.assist_older());
-            if let Err(error) = assistant {
-                tracing::warn!("a frozen unit of an older version may hold up systemd: {error}");
-            }
-        }
-
         Linux {
             guards: Guards::new(site.clone(), node.events().clone()),
             fences: Arc::new(Fences::new(site.supervisors.clone())),
@@ -411,6 +403,10 @@ impl Machine for Linux {
                     error.to_string()
                 })
         })
+    }
+
+    fn too_old(&self) -> io::Result<Vec<Name>> {
+        self.site.supervisors.too_old()
     }
 
     fn connect(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {

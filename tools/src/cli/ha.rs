@@ -410,7 +410,7 @@ pub(super) fn ask_with(
 ) -> Outcome<Answer> {
     let is_log = matches!(order, Order::Logs { .. });
     place.call_with_bar(
-        Request::Services(order.for_any_daemon()),
+        Request::Services(order),
         SILENCE_MAX,
         |bar, answer| match answer {
             Answer::Note { text } if is_log => say_verbatim!("{text}"),
@@ -526,7 +526,7 @@ pub(super) fn status(
     Ok(0)
 }
 
-/// The exit code of `ha status -x`. An older daemon names no problems, so the state counts too.
+/// The exit code of `ha status -x`. The state counts too, because not each has a problem.
 fn exit_code(item: &ServiceStatus, is_named: bool) -> u8 {
     match item.state {
         ServiceState::Stopped if is_named => 3,

@@ -149,12 +149,6 @@ impl Cgroup {
         look::at(&self.0, done).map(drop)
     }
 
-    /// Whether somebody has surely frozen this very group.
-    pub(super) fn is_frozen(&self) -> bool {
-        let state = look::read(self.0.join(FREEZE)).if_known();
-        state.is_some_and(|state| state == b"1\n")
-    }
-
     /// Kills all processes in this group and below it. That can fail, so only an empty group shows
     /// that they are gone.
     pub fn kill(&self) {

@@ -8,10 +8,8 @@
 //! Excludes: keeping systemd from starting commands (`unit`).
 
 use super::cgroup::Cgroup;
-use super::escapes::signal_each;
 use linux::look::IfKnown;
 use linux::procfs::{FROZEN_SUBGROUP, Stat, Status};
-use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::io;
 
@@ -99,14 +97,4 @@ pub(super) fn thaw(unit: &Cgroup) -> io::Result<()> {
     }
     results.push(unit.freeze(false));
     results.into_iter().collect()
-}
-
-/// Kills a command that systemd has started in a frozen group, because systemd waits for it.
-pub(super) fn release_systemd(unit: &Cgroup) {
-    if unit.is_frozen()
-        && let Ok(mut stuck) = unit.processes()
-    {
-        stuck.retain(|pid| holds_up_systemd(*pid));
-        signal_each(stuck, Signal::SIGKILL);
-    }
 }

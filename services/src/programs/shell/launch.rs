@@ -54,9 +54,6 @@ pub(crate) struct Plan {
     #[serde(default)]
     #[serde(rename = "cell")]
     pub shim: Option<Role>,
-    /// Has no effect. Version 1.0.0-rc.1 has marked the processes of a service with this value.
-    #[serde(default)]
-    pub slack_ns: Option<u32>,
 }
 
 /// Returns only if the program cannot start.

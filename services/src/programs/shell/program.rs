@@ -767,7 +767,6 @@ impl Program {
             mount: mount.clone(),
             more_mounts: more_mounts.clone(),
             shim,
-            slack_ns: None,
         };
 
         let (mut socket, theirs) = UnixStream::pair()?;

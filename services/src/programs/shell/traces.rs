@@ -3,13 +3,12 @@
 //!
 //! Invariants:
 //! - The supervisor lists a control group, a unit or an address before it uses it.
-//! - A supervisor outlives upgrades, so the file only gains fields.
+//! - A supervisor outlives upgrades, so the file keeps each field that the last release needs.
 //! - The file stays until a look has proved that all which it lists is gone.
 
 use super::addresses::{self, Placed};
 use super::cgroup::{Cgroup, processes_in};
 use super::escapes::{self, Escapes};
-use super::freezer;
 use super::unit::Unit;
 use crate::Name;
 use crate::checkpoints::shell::Rules;
@@ -31,8 +30,6 @@ use tokio::time::Instant;
 const ROUND_PAUSE: Duration = Duration::from_millis(20);
 /// That function begins no round after this time.
 const CLEAR_TIME_MAX: Duration = Duration::from_secs(10);
-/// The pause between two rounds of [`Supervisors::assist_older`].
-const ASSIST_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Traces {
@@ -46,22 +43,10 @@ pub(super) struct Traces {
     #[serde(default)]
     pub rules: Vec<Rules>,
     #[serde(default)]
-    descendants: Vec<Descendants>,
-    #[serde(default)]
     pub escapes: BTreeMap<Name, Escapes>,
-    /// False for a supervisor up to 1.0.0-rc.3, which freezes the own groups of its units.
+    /// False for a supervisor from before 1.0.0-rc.4, with which this program cannot work.
     #[serde(default)]
     uses_permits: bool,
-}
-
-/// The mark by which a supervisor of version 1.0.0-rc.1 recognizes a service's processes. Anybody
-/// can copy that mark, so this version neither sets it nor acts on it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Descendants {
-    service: Name,
-    slack_ns: u32,
-    home: Cgroup,
-    end_with_it: bool,
 }
 
 /// Empty if the kernel has no such namespaces.
@@ -79,7 +64,6 @@ impl Traces {
             units: Vec::new(),
             addresses: Vec::new(),
             rules: Vec::new(),
-            descendants: Vec::new(),
             escapes: BTreeMap::new(),
             uses_permits: true,
         })
@@ -384,31 +368,19 @@ impl Supervisors {
         Ok(traces.filter(|traces| traces.boot == boot))
     }
 
-    /// Keeps systemd answering beside supervisors of an older version, which outlive an upgrade.
-    /// Returns when the last of them has gone.
-    pub(crate) fn assist_older(&self) {
-        let mut groups = loop {
-            match self.groups() {
-                Ok(groups) => break groups,
-                Err(_) => std::thread::sleep(ASSIST_PAUSE),
+    /// The resource groups whose supervisor is too old for this program. A supervisor outlives any
+    /// number of upgrades.
+    pub fn too_old(&self) -> io::Result<Vec<Name>> {
+        let mut too_old = Vec::new();
+        for group in self.groups()? {
+            if self
+                .load(&group)?
+                .is_some_and(|traces| !traces.uses_permits)
+            {
+                too_old.push(group);
             }
-        };
-        while !groups.is_empty() {
-            groups.retain(|group| {
-                let traces = match self.load(group) {
-                    Ok(Some(traces)) => traces,
-                    Ok(None) => return false,
-                    Err(_) => return true,
-                };
-                if !traces.uses_permits {
-                    for unit in &traces.units {
-                        freezer::release_systemd(&unit.cgroup);
-                    }
-                }
-                !traces.uses_permits
-            });
-            std::thread::sleep(ASSIST_PAUSE);
         }
+        Ok(too_old)
     }
 
     /// Kills a supervisor together with its programs. It would otherwise start them again.
