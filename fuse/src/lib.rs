@@ -50,7 +50,7 @@ pub use mount::{
 pub use mount_state::{MountState, WritebackFailure};
 pub use outlive::decoders;
 pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
-pub use outlive::{EndedMount, HeldRequests, InheritedMount, OldTables};
+pub use outlive::{EndedMount, HeldRequests, InheritedMount};
 pub use requests::context::{OnLoss, StopDelegations};
 pub use requests::hidden_root::HiddenRoot;
 pub use requests::sharing::{OnRefusal, Refusal, RefusedOpen, SharesMappings};

@@ -314,7 +314,7 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
             // Only a daemon can attach a mount with a hidden root.
             // `a_start_never_uncovers_the_directory` has one.
             let mut options = MountOptions::default();
-            options.is_for_old_daemon = true;
+            options.lacks_hidden_root = true;
             let replace_often = || {
                 for _ in 0..20 {
                     replace("replaced", &path, &options, beneath)?;

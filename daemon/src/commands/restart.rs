@@ -15,7 +15,7 @@ use crate::mounts::keep::descriptors;
 use crate::mounts::keep::descriptors::Named;
 use crate::mounts::keep::holds::Holds;
 use crate::mounts::keep::loss_notes;
-use crate::mounts::keep::restart::{PREVIOUS, Passing, VERSION, save};
+use crate::mounts::keep::restart::{Passing, VERSION, save};
 use crate::settings::Settings;
 use cluster::Layer;
 use cluster::config::Level;
@@ -70,33 +70,27 @@ fn program() -> io::Result<PathBuf> {
     ))
 }
 
-/// Checks that the installed program can take over. Returns its path, and the version of the
-/// hand-over.
-async fn successor(level: Level) -> Outcome<(PathBuf, u8)> {
+/// Checks that the installed program can take over, and returns its path.
+async fn successor(level: Level) -> Outcome<PathBuf> {
     let program = program().context(|| "cannot find this program".into())?;
-    let what = || format!("cannot run {}", program.display());
 
-    let number = serde_json::json!(level);
-    let at_level = format!("--at-level={number}");
-    for version in [VERSION, PREVIOUS] {
-        let mut trial = tokio::process::Command::new(&program);
-        let trial = trial
-            .arg0("pulsard")
-            .arg(format!("--can-inherit={version}"))
-            .arg(&at_level)
-            .output()
-            .await
-            .context(what)?;
-        if trial.stdout == b"true\n" {
-            return Ok((program, version));
-        }
+    // A daemon that still waits for an older cluster's rise has served nothing at the lower level.
+    let level = serde_json::json!(level.max(Level::SECTORS));
+    let trial = tokio::process::Command::new(&program)
+        .arg0("pulsard")
+        .arg(format!("--can-inherit={VERSION}"))
+        .arg(format!("--at-level={level}"))
+        .output()
+        .await
+        .context(|| format!("cannot run {}", program.display()))?;
+    if trial.stdout != b"true\n" {
+        bail!(
+            "{} cannot take over from this version. If it is older, it may not start either: do \
+             not stop pulsard before you have installed this version again",
+            program.display()
+        );
     }
-
-    bail!(
-        "{} cannot take over mounts from this version. If it is older, it may not start either: \
-         do not stop pulsard before you have installed this version again",
-        program.display()
-    );
+    Ok(program)
 }
 
 /// Why the next daemon could not open its store. A full disk is no obstacle to that, as long as the
@@ -188,8 +182,8 @@ impl Commands {
         let settings = Settings::load(&self.config)?;
         self.check_settings(&settings)?;
         check_state_dir(&self.node, &settings).await?;
-        let (program, version) = successor(self.node.config().level).await?;
-        let handover = self.hand_over(false, version).await?;
+        let program = successor(self.node.config().level).await?;
+        let handover = self.hand_over(false).await?;
         loss_notes::save_at_last(&self.node, &settings).await;
         Err(descriptors::exec(&program, &handover.fds))
             .context(|| format!("cannot run {}", program.display()))
@@ -203,8 +197,7 @@ impl Commands {
         settings: &Settings,
     ) -> Outcome<std::convert::Infallible> {
         let successor = successor(self.node.config().level).await;
-        let version = successor.as_ref().map_or(VERSION, |(_, version)| *version);
-        let handover = self.hand_over(true, version).await;
+        let handover = self.hand_over(true).await;
 
         // Outside the majority a stop saves no more than a crash, and it ends all open files.
         if let Err(e) = &handover
@@ -232,14 +225,12 @@ impl Commands {
     }
 
     /// `must`: whether a refusal would turn the restart into a stop.
-    async fn hand_over(&self, must: bool, version: u8) -> Outcome<Handover> {
+    async fn hand_over(&self, must: bool) -> Outcome<Handover> {
         let began = Instant::now();
         loop {
             let epoch = self.node.config().epoch;
             let tried = Instant::now();
-            let handover = self
-                .try_hand_over(must, version, began + HANDOVER_TIME_MAX)
-                .await;
+            let handover = self.try_hand_over(must, began + HANDOVER_TIME_MAX).await;
 
             // Nodes that restart at once take each other's copies and votes away for a while.
             let misses_others =
@@ -252,7 +243,7 @@ impl Commands {
         }
     }
 
-    async fn try_hand_over(&self, must: bool, version: u8, end: Instant) -> Outcome<Handover> {
+    async fn try_hand_over(&self, must: bool, end: Instant) -> Outcome<Handover> {
         // A daemon that is about to join can still pass its locks and its services on.
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
 
@@ -286,7 +277,7 @@ impl Commands {
         let _ = tokio::time::timeout(IDLE_MAX, self.node.mirror().checkpoint()).await;
         tokio::select! {
             biased;
-            handover = self.pause_and_save(must, version) => handover,
+            handover = self.pause_and_save(must) => handover,
             _ = tokio::time::timeout_at(end, self.node.writes_stand_still(IDLE_MAX)) => Err(late()),
         }
     }
@@ -309,7 +300,7 @@ impl Commands {
         Ok(opens)
     }
 
-    async fn pause_and_save(&self, must: bool, version: u8) -> Outcome<Handover> {
+    async fn pause_and_save(&self, must: bool) -> Outcome<Handover> {
         let cluster = self.node.cluster();
         let what = || "cannot save the mounts".to_owned();
 
@@ -342,7 +333,7 @@ impl Commands {
 
         let locks = self.node.locks().0.save_locks();
         let has_fd_keepers = passing.iter().all(Passing::has_fd_keeper);
-        let (mut fds, all_paused) = save(passing, locks, opens, version)?;
+        let (mut fds, all_paused) = save(passing, locks, opens)?;
         if before.is_none() || before != self.incarnation() {
             bail!("this node was cut off from its cluster; try again");
         }

@@ -69,6 +69,7 @@ pub enum Order {
         subject: Subject,
     },
     /// Add a replication, or change it. This node becomes the one that runs it.
+    // Window rc.4: its command sends this for a replication without options.
     Add {
         /// The file system.
         fs: String,
@@ -98,7 +99,7 @@ pub enum Order {
     },
     /// Report the replications.
     Status,
-    /// Like `Add`, with all options. An older daemon would ignore further fields there.
+    /// Like `Add`, with all options.
     Replicate {
         /// The file system.
         fs: String,

@@ -151,7 +151,7 @@ impl Mounts {
         let describe = |(mount, served): (&Remembered, &Served)| MountInfo {
             fs: mount.fs.clone(),
             dir: mount.dir.display().to_string(),
-            is_outdated: served.is_outdated(),
+            is_outdated: false,
             is_dirsync: served.is_dirsync(),
             hides_files_in: Vec::new(),
             dead_binds: state.dead_binds(&mount.dir),

@@ -95,14 +95,13 @@ impl Remembered {
 pub(crate) struct Record {
     boot: String,
     pub(super) mounts: Vec<Remembered>,
-    /// Whether the daemon leaves its mounts in place on exit. Older daemons did not, so the next
-    /// daemon recreates their mounts.
+    // Window rc.4: without this, it mounts again what a user has unmounted since the last daemon.
     #[serde(default)]
-    pub(super) stay: bool,
+    stay: bool,
     /// The mounts that have had mounts inside (`binds::nested`).
     #[serde(default)]
     pub(super) nested: BTreeSet<u32>,
-    /// The other mounts of these connections. An older daemon treats them as binds.
+    /// The other mounts of these connections.
     #[serde(default)]
     pub(super) further: Vec<Further>,
 }
@@ -239,7 +238,7 @@ impl Mounts {
         }
     }
 
-    /// An older daemon leaves the spare copy as it was, so the copy must prove that it is better.
+    /// A write of the spare copy can fail too, so the copy must prove that it is better.
     fn read_better_record(&self) -> io::Result<Record> {
         let stored = Record::try_read(&self.file)?.unwrap_or_default();
         let Some(spare) = Record::try_read(&self.spare_file)?.filter(|spare| *spare != stored)

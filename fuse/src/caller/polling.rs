@@ -1,13 +1,11 @@
 //! Polls `/proc` for the signals of a thread that waits for a reply, where the kernel's INTERRUPT
 //! does not tell.
 //!
-//! That happens in four cases:
-//! - A daemon up to 0.2.0 has served the mount. It has switched INTERRUPT off for the whole
-//!   connection.
+//! That happens in three cases:
 //! - The request was interrupted before. The kernel sends one INTERRUPT, and none for a later kill.
 //! - The request is a read or a write. The kernel may send those in the background, and interrupts
 //!   no such request.
-//! - The mount has no daemon. Its descriptor keeper serves mounts of all ages.
+//! - The mount has no daemon.
 //!
 //! Excludes: threads that cannot be seen from here (another process namespace). They wait for the
 //! reply.
@@ -63,11 +61,6 @@ impl Thread {
                 Ok(None) => pending::<()>().await,
             }
         }
-    }
-
-    /// Returns when the thread has a signal to handle.
-    pub(crate) async fn interrupted(self) {
-        self.poll(LOCK_POLL, has_signal).await;
     }
 
     /// For a thread that was interrupted: waits as long as routine signals are the only reason.

@@ -46,7 +46,6 @@ impl Greeting {
         Greeting {
             version: (version.0, version.1),
             flags: flags | Greeting::KNOWS_SYNCFS,
-            is_recent: true,
         }
     }
 

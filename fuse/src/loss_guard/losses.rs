@@ -163,8 +163,8 @@ impl Losses {
         }
     }
 
-    /// Takes over the table of the previous daemon. An older one leaves facts that it does not
-    /// know, also when they have ended.
+    /// Takes over the table of the previous daemon. A crash can leave facts about a handle that has
+    /// ended.
     pub(super) fn restore(&mut self, facts: &[Fact]) {
         for &fact in facts {
             if let Fact::Open { handle, node } = fact {
@@ -211,13 +211,6 @@ impl Losses {
                 Fact::Unreported { ino, report } => self.reports.insert(Ino(ino), report),
                 Fact::Owes { handle } => self.owed.insert(handle, ()),
                 _ => {}
-            }
-        }
-
-        for &fact in facts {
-            if let Fact::LostLocks { node, last } = fact {
-                self.spoil_handles(|ino, handle| ino.0 == node && handles::number(handle) <= last);
-                self.mount_state.erase(fact);
             }
         }
     }
@@ -272,14 +265,8 @@ impl Losses {
                 Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } => {
                     unsaved.insert(Ino(ino));
                 }
-                Fact::Author {
-                    ino,
-                    session,
-                    at: lived,
-                } => {
-                    // An older daemon has noted when the session lived.
-                    self.sessions
-                        .insert(SessionId(session), (at.min(Ticks(lived)), Ino(ino)));
+                Fact::Author { ino, session, .. } => {
+                    self.sessions.insert(SessionId(session), (at, Ino(ino)));
                     self.errors.remove(&SessionId(session));
                 }
                 Fact::Seen(Seen {
@@ -308,8 +295,7 @@ impl Losses {
             }
         }
 
-        // A database depends on the name of its file as well. And an older daemon has not noted
-        // which files have new contents.
+        // A database depends on the name of its file as well.
         for (ino, ..) in
             self.handles(|ino, handle| handles::reads_and_writes(handle) && unsaved.contains(&ino))
         {
@@ -417,8 +403,8 @@ impl Losses {
         }
     }
 
-    /// The locks that came through a handle are lost. `locker` counts if an older daemon has opened
-    /// the handle.
+    /// The locks that came through a handle are lost. `locker` counts if the handle's program is
+    /// unknown.
     pub(super) fn lose_lock(&mut self, handle: u64, locker: Program) {
         let Some(&(ino, holder)) = self.open.get(&handle) else {
             return;

@@ -8,7 +8,7 @@
 //!
 //! Excludes: mounts without a hidden root (`mount`), and the removal of a dead mount (`replace`).
 
-use super::hidden_names::{ATTACHED, CHILD, OLD_CHILD};
+use super::hidden_names::{ATTACHED, CHILD};
 use super::open_inode::open_inode;
 use super::{
     MOUNT_TYPES, MountOptions, beside_link, data, device_number, open_fuse, split_options,
@@ -17,7 +17,6 @@ use super::{
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, Mode, OFlags, openat};
-use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsconfig_set_flag,
     fsconfig_set_string, fsmount, fsopen, move_mount, open_tree,
@@ -48,7 +47,7 @@ pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedF
         .labels
         .iter()
         .any(|label| label.starts_with("rootcontext="));
-    if options.is_for_old_daemon || labels_root || !kernel_needs_hidden_root() {
+    if options.lacks_hidden_root || labels_root || !kernel_needs_hidden_root() {
         return Err(io::ErrorKind::Unsupported.into());
     }
 
@@ -100,10 +99,7 @@ impl Detached {
     /// # Errors
     /// `ENOTCONN` or `ECONNABORTED` if the daemon has refused the mount.
     pub fn wait(self, directory: &Path) -> io::Result<Child> {
-        self.take_child(directory, |hidden| match open_tree(hidden, CHILD, COPY) {
-            Err(Errno::NOENT) => Ok(open_tree(hidden, OLD_CHILD, COPY)?),
-            copied => Ok(copied?),
-        })
+        self.take_child(directory, |hidden| Ok(open_tree(hidden, CHILD, COPY)?))
     }
 
     /// Like [`Detached::wait`], for a connection that has mounts already. It opens the child by its

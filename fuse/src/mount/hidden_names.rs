@@ -6,8 +6,8 @@
 /// No real name should begin with it. libmount would take that path for one that includes the child
 /// already, so each `mount -a` would bind it again.
 pub(crate) const CHILD: &str = ".pulsarfs-root";
-/// The name that an older daemon or mount helper uses. The two have different versions during an
-/// upgrade.
+/// The kernel keeps this name for the child of a mount from the first builds of 1.0.
+// Window rc.4: it serves such mounts, and its status does not tell them from newer ones.
 pub(crate) const OLD_CHILD: &str = "root";
 /// The process that mounts looks this name up when the child is on its directory.
 pub(crate) const ATTACHED: &str = "attached";

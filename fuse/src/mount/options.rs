@@ -11,11 +11,8 @@ pub struct MountOptions {
     pub(super) flags: MsFlags,
     /// SELinux labels, in the form that the kernel takes.
     pub(super) labels: Vec<String>,
-    /// Whether the daemon knows no hidden root.
-    pub is_for_old_daemon: bool,
-    /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's
-    /// copies in other namespaces.
-    pub is_read_only_at_first: bool,
+    /// Whether the mount must do without a hidden root, because no daemon will attach it.
+    pub lacks_hidden_root: bool,
     /// Whether the list has `dirsync`. Only the daemon gets that option: FUSE ignores the kernel's
     /// flag, and neither a remount nor a further mount could set it.
     pub is_dirsync: bool,
@@ -51,8 +48,7 @@ impl Default for MountOptions {
         MountOptions {
             flags: MsFlags::MS_NODEV | MsFlags::MS_NOSUID,
             labels: Vec::new(),
-            is_for_old_daemon: false,
-            is_read_only_at_first: false,
+            lacks_hidden_root: false,
             is_dirsync: false,
             is_separate: false,
         }
@@ -160,8 +156,7 @@ impl MountOptions {
         Ok(MountOptions {
             flags,
             labels,
-            is_for_old_daemon: false,
-            is_read_only_at_first: false,
+            lacks_hidden_root: false,
             is_dirsync,
             is_separate,
         })
@@ -204,12 +199,7 @@ impl MountOptions {
             (NO_SYMFOLLOW, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
         ];
 
-        let passing = if self.is_read_only_at_first {
-            MsFlags::MS_RDONLY
-        } else {
-            MsFlags::empty()
-        };
-        let is_set = |flag| (self.flags - overruled - passing).contains(flag);
+        let is_set = |flag| (self.flags - overruled).contains(flag);
         all.into_iter()
             .filter(|(flag, _)| is_set(*flag))
             .map(|(_, attribute)| attribute)

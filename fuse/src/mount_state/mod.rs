@@ -79,8 +79,6 @@ pub(crate) enum Fact {
     Failed { handle: u64 },
     /// A program has opened a handle, or has taken a lock through it.
     Holder { handle: u64, program: Program },
-    /// An older daemon has spoiled the handles of a file, up to the one with the number `last`.
-    LostLocks { node: u64, last: u64 },
     /// All calls through a handle fail. With `is_shared`, nobody can open its file for reading.
     Spoiled {
         node: u64,
@@ -139,8 +137,7 @@ pub(crate) enum Fact {
     /// The kernel has these numbers for the nodes. Without this fact, they are `Plain`.
     Numbered(Numbering),
     /// Since the time `at`, calls fail instead of waiting for a daemon. `is_stop`: no crash is the
-    /// reason. An older daemon serves the mount again without erasing this fact, so it counts only
-    /// while the mount state has this `signature`.
+    /// reason. The fact counts only while the mount state has this `signature`.
     Unserved {
         at: Ticks,
         is_stop: bool,
@@ -229,7 +226,7 @@ pub(crate) struct Known {
     pub(crate) generation: u64,
     pub(crate) lookups: u32,
     pub(crate) is_file: bool,
-    /// `None` for the inodes of snapshots, and for those that 1.0.0-rc.2 has noted.
+    /// `None` if the mount does not know it, as for the inodes of snapshots.
     pub(crate) kind: Option<FileKind>,
     pub(crate) has_pages: bool,
 }
@@ -243,7 +240,8 @@ const KIND_MASK: u64 = 0xff;
 /// The kinds of facts. Other versions of the daemon read these numbers, so none may change. `KNOWN`
 /// and the slots of `names` have numbers in the gaps.
 mod kind {
-    pub(super) const GREETED: u64 = 1;
+    /// The greeting of a mount that no daemon serves any more. See `MountState::check_age`.
+    pub(super) const GREETED_BEFORE_1_0: u64 = 1;
     pub(super) const OPEN: u64 = 2;
     pub(super) const OWNER: u64 = 3;
     pub(super) const OWES: u64 = 4;
@@ -255,7 +253,7 @@ mod kind {
     pub(super) const AUTHOR: u64 = 11;
     pub(super) const BLOCKED: u64 = 12;
     pub(super) const MAPPER: u64 = 13;
-    pub(super) const GREETED_RECENT: u64 = 14;
+    pub(super) const GREETED: u64 = 14;
     pub(super) const HIDDEN_ROOT: u64 = 20;
     pub(super) const PINNED: u64 = 21;
     pub(super) const HOLDER: u64 = 22;
@@ -339,29 +337,14 @@ fn decode_lock([head, ino, owner, start, end]: Words) -> Claim {
 impl Fact {
     pub(crate) fn encode(self) -> Words {
         match self {
-            // An older daemon does not know the second kind. So it replaces such a mount, whose
-            // requests it would misread.
             Fact::Greeted(Greeting {
                 version: (major, minor),
                 flags,
-                is_recent,
-            }) => [
-                if is_recent {
-                    kind::GREETED_RECENT
-                } else {
-                    kind::GREETED
-                },
-                major.into(),
-                minor.into(),
-                flags,
-                0,
-            ],
+            }) => [kind::GREETED, major.into(), minor.into(), flags, 0],
             Fact::Open { handle, node } => [kind::OPEN, handle, node, 0, 0],
             Fact::Owner { handle, owner } => [kind::OWNER, handle, owner, 0, 0],
             Fact::Owes { handle } => [kind::OWES, handle, 0, 0, 0],
             Fact::Failed { handle } => [kind::FAILED, handle, 0, 0, 0],
-            Fact::LostLocks { node, last } => [kind::SPOILED, node, last, 0, 0],
-            // An older daemon reads this as `LostLocks`.
             Fact::Spoiled {
                 node,
                 handle,
@@ -375,7 +358,6 @@ impl Fact {
             ],
             Fact::Lock(claim) => encode_lock(claim),
             Fact::Unsaved { ino } => [kind::UNSAVED, ino, 0, 0, 0],
-            // An older daemon reads this as `Unsaved`.
             Fact::UnsavedByDriver { ino } => [kind::UNSAVED, ino, 1, 0, 0],
             Fact::Unreported {
                 ino,
@@ -483,10 +465,9 @@ impl Fact {
     pub(crate) fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
         let kind = head & KIND_MASK;
         Some(match kind {
-            kind::GREETED | kind::GREETED_RECENT => Fact::Greeted(Greeting {
+            kind::GREETED => Fact::Greeted(Greeting {
                 version: (a as u32, b as u32),
                 flags: c,
-                is_recent: kind == kind::GREETED_RECENT,
             }),
             kind::OPEN => Fact::Open { handle: a, node: b },
             kind::OWNER => Fact::Owner {
@@ -495,7 +476,6 @@ impl Fact {
             },
             kind::OWES => Fact::Owes { handle: a },
             kind::FAILED => Fact::Failed { handle: a },
-            kind::SPOILED if c == 0 => Fact::LostLocks { node: a, last: b },
             kind::SPOILED => Fact::Spoiled {
                 node: a,
                 handle: c,
@@ -769,6 +749,22 @@ impl MountState {
         self.slots.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 
+    /// Checks that this program can serve the mount. A mount outlives any number of upgrades, and
+    /// the kernel keeps the features for which its first daemon has asked.
+    ///
+    /// # Errors
+    /// If that daemon has asked for too few, so that this one would misread the requests.
+    pub fn check_age(&self) -> io::Result<()> {
+        let mut slots = self.slots.iter().flat_map(used);
+        if self.greeting().is_none() && slots.any(|(_, words)| words[0] == kind::GREETED_BEFORE_1_0)
+        {
+            return Err(io::Error::other(
+                "a version before 1.0 has made the mount, so it needs a new one; restart its programs",
+            ));
+        }
+        Ok(())
+    }
+
     pub(crate) fn greeting(&self) -> Option<Greeting> {
         self.facts.lock().keys().find_map(|fact| {
             if let Fact::Greeted(greeting) = fact {
@@ -1010,7 +1006,7 @@ impl MountState {
         self.raise(Head::Epoch, epoch.0);
     }
 
-    /// The number that names the last daemon that has served the mount. Older daemons leave 0.
+    /// The number that names the last daemon that has served the mount.
     pub fn signature(&self) -> u64 {
         self.get(Head::Signature)
     }
@@ -1097,12 +1093,6 @@ mod tests {
             Fact::Greeted(Greeting {
                 version: (7, 45),
                 flags: u64::MAX,
-                is_recent: false,
-            }),
-            Fact::Greeted(Greeting {
-                version: (7, 45),
-                flags: 1,
-                is_recent: true,
             }),
             Fact::Open { handle: 1, node: 2 },
             Fact::Owner {
@@ -1111,7 +1101,6 @@ mod tests {
             },
             Fact::Owes { handle: 1 },
             Fact::Failed { handle: 1 },
-            Fact::LostLocks { node: 1, last: 2 },
             lock(LockSpace::Flock, LockKind::Read),
             lock(LockSpace::Record, LockKind::Write),
             Fact::Unsaved { ino: 1 },
@@ -1220,6 +1209,14 @@ mod tests {
             facts.len() as u64 + 2,
             "the new fact takes the slot of the erased one"
         );
+    }
+
+    #[test]
+    fn a_mount_from_before_1_0_is_refused() {
+        let mount_state = MountState::create().unwrap();
+        assert!(mount_state.check_age().is_ok());
+        mount_state.add([kind::GREETED_BEFORE_1_0, 7, 31, 0, 0]);
+        assert!(mount_state.reopen().unwrap().check_age().is_err());
     }
 
     #[test]

@@ -3,22 +3,18 @@
 
 use fs::FsError;
 use fuser::InitFlags;
-use serde::{Deserialize, Serialize};
 
 /// The version and the features from the kernel's `INIT`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Greeting {
     pub(crate) version: (u32, u32),
     pub(crate) flags: u64,
-    /// False if a daemon up to 0.2.0 has answered `INIT`. It has asked for fewer features, and has
-    /// switched INTERRUPT off.
-    #[serde(skip)]
-    pub(crate) is_recent: bool,
 }
 
 impl Greeting {
     /// No kernel has this flag. It says that the daemon which has answered `INIT` knows
-    /// `FUSE_HAS_SYNCFS`. Version 1.0.0-rc.4 records that offer, but does not accept it.
+    /// `FUSE_HAS_SYNCFS`.
+    // Window rc.4: it records that offer of the kernel, but does not accept it.
     pub(crate) const KNOWS_SYNCFS: u64 = 1 << 63;
 
     /// Whether the kernel sends SYNCFS even without a block device.
@@ -110,7 +106,6 @@ mod tests {
             let greeting = Greeting {
                 version: (7, 47),
                 flags,
-                is_recent: true,
             };
             greeting.sends_syncfs()
         };

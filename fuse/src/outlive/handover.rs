@@ -40,9 +40,6 @@ pub struct SavedMount {
     pub(super) opened: u64,
     pub(super) removed: Removed,
     pub(super) twins: Vec<((u64, u64), Twin)>,
-    /// The locked files, if the mount state lacks their locks.
-    #[serde(skip)]
-    pub(super) locked: Vec<u64>,
 }
 
 /// A paused mount, for the next daemon.
@@ -64,7 +61,7 @@ pub(crate) trait Pausable: MountUpcalls {
     fn greeting(&self) -> Option<Greeting>;
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
     fn device(&self) -> Option<(OwnedFd, linux::Device)>;
-    fn save(&self, can_replay: bool) -> io::Result<Passed>;
+    fn save(&self) -> io::Result<Passed>;
     /// See [`crate::MountHandle::stop`].
     fn stop(&self);
     /// When the mount has last returned from a stop.
@@ -107,7 +104,7 @@ impl Pausable for Context {
         self.last_resumed()
     }
 
-    fn save(&self, can_replay: bool) -> io::Result<Passed> {
+    fn save(&self) -> io::Result<Passed> {
         let with_signal = |request: Unanswered| {
             [
                 Some(request.numbered(self.mount_state.numbers())),
@@ -117,16 +114,11 @@ impl Pausable for Context {
             ]
         };
 
-        let unanswered = self.quiescer.unanswered().filter(|_| can_replay);
+        let unanswered = self.quiescer.unanswered();
         let unanswered =
             unanswered.map(|all| all.into_iter().flat_map(with_signal).flatten().collect());
         if unanswered.is_none() && !self.greeting().is_some_and(Greeting::can_resend) {
-            let why = if can_replay {
-                "a request has come in between; try again"
-            } else {
-                "the installed program needs Linux 6.9 for that"
-            };
-            return Err(io::Error::other(why));
+            return Err(io::Error::other("a request has come in between; try again"));
         }
 
         self.settle_losses();
@@ -144,7 +136,6 @@ impl Pausable for Context {
             opened,
             removed,
             twins,
-            locked: Vec::new(),
         };
 
         Ok(Passed {
@@ -199,14 +190,13 @@ impl Paused {
         Ok(paused)
     }
 
-    /// Everything that the next daemon needs. All writes must be durable. `can_replay`: whether
-    /// that daemon takes over unanswered requests.
+    /// Everything that the next daemon needs. All writes must be durable.
     ///
     /// # Errors
     /// If no descriptor is left, the mount state has overflowed, or a request would stay without a
     /// reply.
-    pub fn save(&self, can_replay: bool) -> io::Result<Passed> {
-        self.0.save(can_replay)
+    pub fn save(&self) -> io::Result<Passed> {
+        self.0.save()
     }
 }
 

@@ -56,8 +56,9 @@ impl InheritedMount {
     /// Reads a mount state.
     ///
     /// # Errors
-    /// If the kernel had not begun the session.
+    /// If the kernel had not begun the session, or if the mount is too old.
     pub fn read(mount_state: &MountState) -> io::Result<InheritedMount> {
+        mount_state.check_age()?;
         let greeting = mount_state
             .greeting()
             .ok_or_else(|| io::Error::other("the mount had not started"))?;
@@ -184,27 +185,16 @@ impl Context {
     /// Takes over the state of an inherited mount. This node must have taken again all locks that
     /// it can get.
     pub(crate) fn revive(&self, mut inherited: InheritedMount) -> (Greeting, Vec<Unanswered>) {
-        // The mount of a snapshot has no locks, so its mount state does not follow the epochs.
-        self.inherited_epoch.get_or_init(|| match self.pinned {
-            Some(_) => self.fs.disk().epoch(),
-            None => inherited.epoch,
-        });
-
         let has_crashed = inherited.is_of_crash();
-        let mut locked_files = Vec::new();
         match inherited.saved_mount.take() {
             Some(SavedMount {
                 opened,
                 removed,
                 twins,
-                locked,
             }) => {
                 self.handles.restore(Some(opened), &inherited.facts);
                 self.cache.revive(false, &removed);
                 self.mappings.restore_twins(twins);
-                if !self.has_inherited_locks() {
-                    locked_files.extend(locked.into_iter().map(ObjectId::Inode));
-                }
             }
             None => {
                 self.fs.restore_opens(inherited.opens());
@@ -236,7 +226,7 @@ impl Context {
             self.loss_guard.abandon_writers();
         }
         self.inherit_directories(&inherited.facts);
-        self.revive_locks(&inherited, locked_files, was_dead);
+        self.revive_locks(&inherited, was_dead);
         self.review_directories();
         self.lose_unsaved_calls(&inherited.facts);
         if has_reverted {
@@ -266,21 +256,15 @@ impl Context {
         self.mappings.restore_watched(facts, &self.cache);
     }
 
-    /// Records the locks that this node has kept, and those that it has lost. The locks of
-    /// `locked_files` are lost in any case.
-    fn revive_locks(
-        &self,
-        inherited: &InheritedMount,
-        mut locked_files: Vec<ObjectId>,
-        was_dead: bool,
-    ) {
+    /// Records the locks that this node has kept, and those that it has lost.
+    fn revive_locks(&self, inherited: &InheritedMount, was_dead: bool) {
         let is_lost = |claim: &Claim| {
             self.locks
                 .as_ref()
                 .is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none())
         };
         let lost = Vec::from_iter(inherited.locks().filter(|claim| was_dead && is_lost(claim)));
-        locked_files.extend(lost.iter().map(|claim| claim.target.object));
+        let locked_files = Vec::from_iter(lost.iter().map(|claim| claim.target.object));
         self.lose_locks(&locked_files, &lost);
         self.note_all_locks();
 

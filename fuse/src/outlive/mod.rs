@@ -19,11 +19,9 @@ pub mod decoders;
 mod ended;
 pub(super) mod handover;
 mod inherited;
-mod old_tables;
 mod unserved;
 mod waiting;
 
 pub use ended::EndedMount;
 pub use inherited::InheritedMount;
-pub use old_tables::OldTables;
 pub use waiting::HeldRequests;

@@ -38,7 +38,6 @@ use crate::kernel::resume::Abilities;
 use crate::loss_guard::{LossGuard, Lost, Source};
 use crate::mappings::Mappings;
 use crate::mount_state::{Greeting, MountState};
-use cluster::Epoch;
 use cluster::config::SnapshotPoint;
 use fs::{Attributes, FileSystem, FsError, Ino, MountId};
 use fuser::{Errno, FileHandle, INodeNo};
@@ -95,8 +94,6 @@ pub(crate) struct Mount {
     pub(crate) quiescer: Arc<Quiescer>,
     pub(crate) mount_state: Arc<MountState>,
     pub(crate) greeting: OnceLock<Greeting>,
-    /// The last epoch in which the previous daemon has served the mount.
-    pub(crate) inherited_epoch: OnceLock<Epoch>,
     pub(crate) abilities: OnceLock<Abilities>,
     pub(crate) lifetime: Lifetime,
     /// How long this node has been unable to make anything durable.
@@ -226,13 +223,6 @@ impl Context {
     /// The features of the kernel.
     pub(crate) fn abilities(&self) -> Abilities {
         self.abilities.get().copied().unwrap_or_default()
-    }
-
-    /// Whether the mount has all features that this version asks the kernel for.
-    pub(crate) fn is_recent(&self) -> bool {
-        self.greeting
-            .get()
-            .is_some_and(|greeting| greeting.is_recent)
     }
 
     /// Returns once this node has been unable to make anything durable for a while.

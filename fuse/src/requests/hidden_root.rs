@@ -13,7 +13,7 @@
 //! (`mount::detached`).
 
 use super::translate::Identity;
-use crate::mount::hidden_names::{ATTACHED, CHILD, OLD_CHILD};
+use crate::mount::hidden_names::{ATTACHED, CHILD};
 use crate::mount_state::{Fact, MountState};
 use cluster::BoxFuture;
 use fs::{FileKind, Ino};
@@ -32,8 +32,8 @@ pub struct HiddenRoot {
 }
 
 impl HiddenRoot {
-    /// The hidden root that a mount has: a `new` one, or that of the previous daemon. Older daemons
-    /// made mounts without one.
+    /// The hidden root that a mount has: a `new` one, or that of the previous daemon. Some mounts
+    /// need none, or cannot have one.
     pub(crate) fn of(new: Option<HiddenRoot>, mount_state: &MountState) -> Option<HiddenRoot> {
         if new.is_some() {
             mount_state.note(Fact::HiddenRoot);
@@ -87,7 +87,7 @@ impl HiddenRoot {
     }
 
     pub(super) fn lookup(&self, identity: &Identity, name: &[u8], reply: ReplyEntry) {
-        if [CHILD, OLD_CHILD].map(str::as_bytes).contains(&name) && !*self.is_attached.borrow() {
+        if name == CHILD.as_bytes() && !*self.is_attached.borrow() {
             // The kernel asks for the true attributes before it uses these. It would drop the
             // child's mounts with an expired name.
             let forever = Duration::from_secs(u32::MAX.into());

@@ -61,12 +61,10 @@ impl Fuse {
         if greeting.sends_syncfs() {
             cx.tripwires.dismiss();
         }
-        if greeting.is_recent {
-            let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
-        }
+        let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
 
         // This takes the ids from all requests, so `/proc` must have them.
-        if greeting.is_recent && Thread::are_all_seen() {
+        if Thread::are_all_seen() {
             let _ = config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP);
         }
         if cx.locks.is_some() {

@@ -142,15 +142,6 @@ impl MountHandle {
         })
     }
 
-    /// Whether an older version has made the mount, so that it lacks features until somebody mounts
-    /// it again.
-    pub fn is_outdated(&self) -> bool {
-        self.mount
-            .upgrade()
-            .and_then(|mount| mount.greeting())
-            .is_some_and(|greeting| !greeting.is_recent)
-    }
-
     /// The state of the events for the changes of other nodes. `None` while the setting is off.
     pub fn events(&self) -> Option<EventReport> {
         let mount = self.mount.upgrade()?;

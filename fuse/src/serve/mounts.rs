@@ -116,7 +116,6 @@ impl Mounts {
             invalidator,
             quiescer,
             greeting: OnceLock::new(),
-            inherited_epoch: OnceLock::new(),
             lifetime: options.lifetime,
             stuck: options.stuck,
             identity,

@@ -240,7 +240,8 @@ pub struct MountInfo {
     pub fs: String,
     /// The mount point.
     pub dir: String,
-    /// An older version has made the mount, so it lacks features until somebody mounts it again.
+    /// A version before 1.0 has made the mount. This program serves no such mount.
+    // Window rc.4: it does, and `pulsar restart` must find them before it replaces that daemon.
     #[serde(default)]
     pub is_outdated: bool,
     /// Whether it has the mount option `dirsync`, which the kernel's table of mounts does not show.

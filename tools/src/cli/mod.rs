@@ -582,7 +582,7 @@ pub struct DaemonArgs {
     /// Only print whether this program reads a version of the state that a restarting daemon saves
     #[arg(long, hide = true)]
     can_inherit: Option<u8>,
-    /// With --can-inherit, this program must also know a feature level
+    /// With --can-inherit, the feature level of that daemon's cluster
     #[arg(long, hide = true, requires = "can_inherit")]
     at_level: Option<String>,
 }
@@ -877,12 +877,10 @@ fn run_fs(place: &DaemonChoice, command: FsCommand) -> Outcome<u8> {
 fn daemon(place: &DaemonChoice, args: &DaemonArgs) -> Outcome<u8> {
     if let Some(version) = args.can_inherit {
         let level = args.at_level.as_deref();
-        let knows_level = level.is_none_or(|text| {
-            serde_json::from_str::<Level>(text).is_ok_and(|level| level <= Level::OWN)
-        });
+        let level = level.and_then(|text| serde_json::from_str::<Level>(text).ok());
         say!(
             "{}",
-            knows_level && daemon::mounts::keep::restart::can_inherit(version)
+            daemon::mounts::keep::restart::can_inherit(version, level)
         );
         return Ok(0);
     }

@@ -490,6 +490,7 @@ fn mount_lines(status: &Status) -> Vec<String> {
         if mount.is_dirsync {
             lines.push("  with dirsync: changes of names and attributes wait for the disks".into());
         }
+        // Window rc.4: it still serves such mounts, and they prevent its upgrade.
         if mount.is_outdated {
             let advice = "unmount all its mounts, and mount it again to get all features";
             lines.push(format!("  an older version has made this mount: {advice}"));

@@ -195,7 +195,7 @@ impl Mounts {
                     format!("cannot continue the mount on {dir}: {e}"),
                 );
                 self.fd_keepers.retire(process);
-                self.restore_or_tell(mounted, true).await;
+                self.restore_or_tell(mounted).await;
             }
         }
     }
@@ -217,6 +217,7 @@ impl Mounts {
 
         let (fs_id, fs) = self.node.filesystem(mounted.source().fs).await?;
         let mount_state = MountState::open(mount_fds.mount_state.as_fd()).context(what)?;
+        mount_state.check_age().context(what)?;
         if mount_state.shows_other_than(fs_id, fs.root()) {
             bail!(
                 "another file system has the name {} now",

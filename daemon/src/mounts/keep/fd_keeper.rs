@@ -53,10 +53,9 @@ use std::time::Duration;
 pub const NAME: &str = "pulsar-holder";
 
 const TAKE: u8 = b'T';
-/// An older descriptor keeper sends another byte. It cannot keep an unserved mount.
+/// A keeper's answer. One from before 1.0.0-rc.2 sends another byte.
 const DONE: u8 = b'U';
-/// The daemon needs the descriptor keeper no more. An older keeper ignores this, and finds that its
-/// mount is gone.
+/// The daemon needs the descriptor keeper no more.
 const RELEASE: u8 = b'R';
 /// How often the descriptor keeper looks at its sockets and at the waiting threads while the mount
 /// has no daemon.
@@ -301,7 +300,7 @@ impl FdKeepers {
     /// Makes the mount of a descriptor keeper unserved. The keeper sees that when the connection to
     /// it closes.
     fn end_wait(&self, fd_keeper: &FdKeeper, mount_fds: &MountFds) -> io::Result<()> {
-        let can_stay = fd_keeper.take().unwrap_or(false);
+        let can_stay = fd_keeper.take().is_ok();
         let noted = Note::of(mount_fds).map_or(Ok(()), |note| note.leave(&self.state_dir));
         match MountState::open(mount_fds.mount_state.as_fd()) {
             Ok(mount_state) if can_stay => mount_state.leave_unserved(false),
@@ -372,21 +371,26 @@ impl FdKeeper {
     /// ready.
     pub(crate) fn give(&self, mount_fds: &MountFds) -> io::Result<()> {
         mount_fds.send(&self.socket)?;
-        self.answer().map(drop)
+        self.await_answer()
     }
 
-    fn answer(&self) -> io::Result<u8> {
+    fn await_answer(&self) -> io::Result<()> {
         self.socket.set_read_timeout(Some(ANSWER_MAX))?;
         let mut answer = [0];
         (&self.socket).read_exact(&mut answer).map_err(silent)?;
-        Ok(answer[0])
+        if answer != [DONE] {
+            return Err(io::Error::other(format!(
+                "its {NAME} is too old for this version"
+            )));
+        }
+        Ok(())
     }
 
     /// Blocks until the descriptor keeper has stopped reading the mount's requests and writing its
-    /// mount state. Returns whether it can keep an unserved mount.
-    pub(crate) fn take(&self) -> io::Result<bool> {
+    /// mount state.
+    pub(crate) fn take(&self) -> io::Result<()> {
         (&self.socket).write_all(&[TAKE])?;
-        Ok(self.answer()? == DONE)
+        self.await_answer()
     }
 
     /// Tells the descriptor keeper that its mount is gone, and has lost nothing.

@@ -10,8 +10,9 @@ use super::fd_keeper::FdKeeper;
 use super::holds::Holds;
 use crate::mounts::serve::Session;
 use crate::mounts::{Mounts, Remembered};
+use cluster::config::Level;
 use fs::ops::Opens;
-use fuse::{InheritedMount, MountState, OldTables, Paused, SavedMount, Unanswered};
+use fuse::{InheritedMount, MountState, Paused, SavedMount, Unanswered};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::failure::{Context, Outcome};
 use serde::{Deserialize, Serialize};
@@ -21,18 +22,14 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::{AsFd, OwnedFd};
 
-/// The version of the hand-over, with everything in it. Version 1 passes no descriptor keepers, and
-/// version 2 no mount states. In version 3 the mount states have no names. Version 5 appends the
-/// unanswered requests.
+/// The version of the hand-over, with everything in it.
 pub(crate) const VERSION: u8 = 5;
-/// The version that the release before this one inherits.
-pub(crate) const PREVIOUS: u8 = 4;
-/// The first version that passes mount states.
-const FIRST_WITH_MOUNT_STATES: u8 = 3;
 
-/// Whether this program understands a version of the hand-over.
-pub fn can_inherit(version: u8) -> bool {
-    (1..=VERSION).contains(&version)
+/// Whether this program can take over from a daemon that hands over in this version, and whose
+/// cluster has this level. A daemon names its level from level 13 on.
+pub fn can_inherit(version: u8, level: Option<Level>) -> bool {
+    let known_levels = Level::SECTORS..=Level::OWN;
+    version == VERSION && level.is_some_and(|level| known_levels.contains(&level))
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,7 +89,6 @@ pub(crate) fn save(
     passing: Vec<Passing>,
     locks: SavedLocks,
     opens: BTreeMap<String, Opens>,
-    version: u8,
 ) -> Outcome<(Named, Vec<Paused>)> {
     let what = || "cannot save the mounts".to_owned();
     let mut saved = Saved {
@@ -104,7 +100,7 @@ pub(crate) fn save(
     let mut all_paused = Vec::new();
     let mut requests = Vec::new();
     for (number, mount) in passing.into_iter().enumerate() {
-        let passed = mount.paused.save(version > PREVIOUS).context(what)?;
+        let passed = mount.paused.save().context(what)?;
         let name = if passed.unanswered.is_some() {
             "listed"
         } else {
@@ -123,7 +119,7 @@ pub(crate) fn save(
 
     let mut file =
         File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-    let mut bytes = vec![version];
+    let mut bytes = vec![VERSION];
     postcard::to_extend(&(saved, requests), &mut bytes).context(what)?;
     file.write_all(&bytes).context(what)?;
     fds.push(("state".into(), file.into()));
@@ -151,16 +147,17 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
 
-    let (saved, unanswered) = match bytes.split_first() {
-        Some((&version, body)) if can_inherit(version) => decode(version, body, &mut fds)?,
-        _ => return Err(io::Error::other("its version is too different")),
+    let Some((&VERSION, body)) = bytes.split_first() else {
+        return Err(io::Error::other("its version is too different"));
     };
+    let (saved, unanswered): (Saved<SavedMount>, Vec<Vec<Unanswered>>) =
+        postcard::from_bytes(body).map_err(cluster::undecodable)?;
 
     let mut mounts = Vec::new();
     let mut unanswered = unanswered.into_iter();
-    for (number, (mounted, tables)) in saved.mounts.into_iter().enumerate() {
+    for (number, (mounted, saved_mount)) in saved.mounts.into_iter().enumerate() {
         let requests = unanswered.next().unwrap_or_default();
-        let session = inherit_session(number, tables, requests, &mut fds)?;
+        let session = inherit_session(number, saved_mount, requests, &mut fds)?;
         mounts.push(Handed { mounted, session });
     }
 
@@ -171,12 +168,6 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         sockets: fds,
         is_restart: true,
     })
-}
-
-/// The previous daemon's knowledge of one mount.
-struct Tables {
-    mount_state: MountState,
-    saved_mount: SavedMount,
 }
 
 /// Removes the first descriptor with a wanted name.
@@ -190,68 +181,6 @@ fn require(fds: &mut Named, is_wanted: impl Fn(&str) -> bool) -> io::Result<Owne
     let (_, fd) =
         take(fds, is_wanted).ok_or_else(|| io::Error::other("a descriptor is missing"))?;
     Ok(fd)
-}
-
-/// Reads the saved state, and the unanswered requests of each mount if this version has them.
-fn decode(
-    version: u8,
-    body: &[u8],
-    fds: &mut Named,
-) -> io::Result<(Saved<Tables>, Vec<Vec<Unanswered>>)> {
-    if version < FIRST_WITH_MOUNT_STATES {
-        return Ok((decode_old(body)?, Vec::new()));
-    }
-
-    let (saved, rest) =
-        postcard::take_from_bytes::<Saved<SavedMount>>(body).map_err(cluster::undecodable)?;
-    let unanswered = if version > PREVIOUS {
-        postcard::from_bytes(rest).map_err(cluster::undecodable)?
-    } else {
-        Vec::new()
-    };
-
-    let mut mounts = Vec::new();
-    for (number, (mounted, saved_mount)) in saved.mounts.into_iter().enumerate() {
-        let fd = require(fds, |name| name == format!("ledger-{number}"))?;
-        let tables = Tables {
-            mount_state: MountState::open(fd.as_fd())?,
-            saved_mount,
-        };
-        mounts.push((mounted, tables));
-    }
-
-    let saved = Saved {
-        locks: saved.locks,
-        opens: saved.opens,
-        mounts,
-    };
-    Ok((saved, unanswered))
-}
-
-/// Reads the saved state of a daemon that had no mount states, and makes those from its tables.
-fn decode_old(body: &[u8]) -> io::Result<Saved<Tables>> {
-    let (saved, rest) =
-        postcard::take_from_bytes::<Saved<OldTables>>(body).map_err(cluster::undecodable)?;
-    // Version 1 has no appendices.
-    let mut appendices = postcard::from_bytes::<Vec<_>>(rest)
-        .unwrap_or_default()
-        .into_iter();
-
-    let mut mounts = Vec::new();
-    for (mounted, old) in saved.mounts {
-        let (mount_state, saved_mount) = old.convert(appendices.next().unwrap_or_default())?;
-        let tables = Tables {
-            mount_state,
-            saved_mount,
-        };
-        mounts.push((mounted, tables));
-    }
-
-    Ok(Saved {
-        locks: saved.locks,
-        opens: saved.opens,
-        mounts,
-    })
 }
 
 /// Replaces a descriptor of /dev/fuse that has not arrived. If SELinux denies systemd that device,
@@ -271,10 +200,10 @@ fn recover_fuse(fd_keeper: Option<&FdKeeper>, unanswered: &[Unanswered]) -> io::
     Ok(fuse)
 }
 
-/// Joins the tables of the mount with this number to its descriptors.
+/// Joins the saved facts of the mount with this number to its descriptors.
 fn inherit_session(
     number: usize,
-    tables: Tables,
+    saved_mount: SavedMount,
     unanswered: Vec<Unanswered>,
     fds: &mut Named,
 ) -> io::Result<Session> {
@@ -289,10 +218,8 @@ fn inherit_session(
         None => recover_fuse(fd_keeper.as_ref(), &unanswered)?,
     };
 
-    let Tables {
-        mount_state,
-        saved_mount,
-    } = tables;
+    let state_fd = require(fds, |name| name == format!("ledger-{number}"))?;
+    let mount_state = MountState::open(state_fd.as_fd())?;
     let predecessor = InheritedMount::after_restart(&mount_state, saved_mount, unanswered)?;
     Ok(Session {
         fuse,
@@ -332,5 +259,21 @@ impl Mounts {
         }
 
         Ok((passing, holds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_release_hands_over() {
+        assert!(can_inherit(VERSION, Some(Level::SECTORS)));
+        assert!(can_inherit(VERSION, Some(Level::OWN)));
+
+        assert!(!can_inherit(VERSION - 1, Some(Level::OWN)));
+        for level in [None, Some(Level::default()), Some(Level::OWN.next())] {
+            assert!(!can_inherit(VERSION, level), "{level:?}");
+        }
     }
 }

@@ -50,7 +50,7 @@ impl Mounts {
 
         if self.is_to_restore(&mounted) {
             self.tell_of_abort(&mounted);
-            self.restore_or_tell(mounted, true).await;
+            self.restore_or_tell(mounted).await;
         }
 
         let mut state = self.state.lock();

@@ -1,14 +1,7 @@
-//! Restores or reports the mounts inside a Pulsar mount that the daemon replaces.
-//!
-//! Invariant: the new mount is read-only until its inner mounts are back, so that no program writes
-//! below them.
-//!
-//! Excludes: the process that has them meanwhile (`anchor`).
+//! Follows the mounts inside a Pulsar mount that the daemon replaces.
 
-use super::anchor::Anchor;
-use crate::mounts::table::MountOptions;
 use crate::mounts::{Mounts, Remembered, table};
-use node::failure::{Context, Outcome};
+use node::failure::Outcome;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -28,27 +21,8 @@ pub(in crate::mounts) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembere
 }
 
 impl Mounts {
-    pub(in crate::mounts) fn anchor(&self, dir: &Path) -> Anchor {
-        Anchor::of(self.file.parent().unwrap_or(&self.file), dir)
-    }
-
-    /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the
-    /// dead mount had `before`, and that are gone.
-    pub(in crate::mounts) async fn restore_inner(
-        &self,
-        dir: &Path,
-        options: &MountOptions,
-        before: BTreeSet<PathBuf>,
-    ) -> Outcome<()> {
-        let anchor = self.anchor(dir);
-        if anchor.was_started() {
-            if let Err(e) = anchor.attach().await {
-                tracing::warn!("cannot restore the mounts inside {}: {e}", dir.display());
-            }
-            tokio::task::block_in_place(|| fuse::remount(dir, &options.parsed))
-                .context(|| "it stays read-only".into())?;
-        }
-
+    /// Reports the inner mounts that the dead mount had `before`, and that are gone.
+    pub(super) fn report_lost_inner(&self, dir: &Path, before: &BTreeSet<PathBuf>) -> Outcome<()> {
         for gone in before.difference(&table::inner(dir)?) {
             self.report_gone(gone);
         }

@@ -7,7 +7,6 @@
 //! request removes the old entry.
 
 mod aborted;
-mod anchor;
 pub mod attacher;
 pub mod binds;
 mod inner;
@@ -168,7 +167,7 @@ impl Mounts {
             let this = self.clone();
             restoring.spawn(async move {
                 for mounted in nest {
-                    this.restore_or_tell(mounted, record.stay).await;
+                    this.restore_or_tell(mounted).await;
                 }
             });
         }
@@ -188,25 +187,21 @@ impl Mounts {
     ///
     /// The future is boxed because it is recursive: a mount that was restored may have to be
     /// restored again.
-    pub(super) fn restore_or_tell(
-        self: &Arc<Self>,
-        mounted: Remembered,
-        stays: bool,
-    ) -> BoxFuture<'static, ()> {
+    pub(super) fn restore_or_tell(self: &Arc<Self>, mounted: Remembered) -> BoxFuture<'static, ()> {
         let this = self.clone();
         Box::pin(async move {
             let mounted = this.choose_first(mounted);
-            if let Err(failure) = this.try_restoring(mounted.clone(), stays).await {
-                this.retry_later(&mounted, stays, &failure);
+            if let Err(failure) = this.try_restoring(mounted.clone()).await {
+                this.retry_later(&mounted, &failure);
             }
         })
     }
 
     /// Succeeds if the mount is restored, or the user has unmounted it or mounted something else
     /// there.
-    async fn try_restoring(self: &Arc<Self>, mounted: Remembered, stays: bool) -> Outcome<()> {
+    async fn try_restoring(self: &Arc<Self>, mounted: Remembered) -> Outcome<()> {
         let dir = mounted.dir.clone();
-        self.restore_one(mounted, stays).await?;
+        self.restore_one(mounted).await?;
         self.state
             .lock()
             .missing
@@ -215,7 +210,7 @@ impl Mounts {
         Ok(())
     }
 
-    async fn restore_one(self: &Arc<Self>, mounted: Remembered, stays: bool) -> Outcome<()> {
+    async fn restore_one(self: &Arc<Self>, mounted: Remembered) -> Outcome<()> {
         // The file system is opened first, and the dead mount stays until then. Otherwise every
         // program that touches the new mount would block indefinitely.
         let there = || table::mounted_at(&mounted.dir);
@@ -224,7 +219,6 @@ impl Mounts {
             Some(there) if mounted.is(there) => {}
             // The user has unmounted the mount above this one.
             Some(there) if mounted.was_above(there) => return self.remove_busy_below(&mounted),
-            None if !stays => {}
             _ => return Ok(()),
         }
 
@@ -234,7 +228,7 @@ impl Mounts {
         // Meanwhile the user may have unmounted it, or mounted it again.
         let first = self.choose_first(mounted.clone());
         if first != mounted {
-            self.restore_or_tell(first, stays).await;
+            self.restore_or_tell(first).await;
             return Ok(());
         }
         let dead = there()?;
@@ -243,23 +237,6 @@ impl Mounts {
         }
         table::check_on_top(&mounted.dir)?;
         self.mount_again(mounted, dead).await
-    }
-
-    /// The options with which a mount begins. It is read-only at first if its directory has an
-    /// anchor.
-    fn options_at_first(
-        &self,
-        mounted: &Remembered,
-        options: &table::MountOptions,
-    ) -> Outcome<table::MountOptions> {
-        let mut kept = options.kept.clone();
-        if self.anchor(&mounted.dir).was_started() {
-            kept.push("ro".to_owned());
-        }
-
-        let mut at_first = table::MountOptions::parse(&kept, true)?;
-        at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
-        Ok(at_first)
     }
 
     /// Mounts in the place of a dead mount, or on the bare directory.
@@ -303,12 +280,12 @@ impl Mounts {
         let covers = dead
             .as_ref()
             .is_some_and(|dead| spread::gives_more(dead, &tables, &nested));
-        let at_first = self.options_at_first(&mounted, &options)?;
+        let own_options = table::MountOptions::parse(&options.kept, true)?;
         let fs = mounted.fs.clone();
         let dir = mounted.dir.clone();
         let mounting = tokio::task::spawn_blocking(move || match dead {
-            Some(dead) => table::replace_dead(&dead.source, &dir, &at_first, covers),
-            None => table::mount_kernel(&fs, &dir, &at_first),
+            Some(dead) => table::replace_dead(&dead.source, &dir, &own_options, covers),
+            None => table::mount_kernel(&fs, &dir, &own_options),
         });
         let Begun { fuse, detached } = mounting
             .await
@@ -333,7 +310,7 @@ impl Mounts {
             );
         }
 
-        self.restore_inner(&mounted.dir, &options, inner).await?;
+        self.report_lost_inner(&mounted.dir, &inner)?;
         if let Some((dead, binds)) = replaced {
             // A mount on top of a private one is private.
             if dead.shared.is_some() {

@@ -22,7 +22,7 @@ const PAUSE_AFTER_MOUNT_MAX: Duration = Duration::from_secs(3600);
 
 impl Mounts {
     /// Reports that the daemon could not restore a mount, and tries again in the background.
-    pub(super) fn retry_later(self: &Arc<Self>, mounted: &Remembered, stays: bool, why: &Failure) {
+    pub(super) fn retry_later(self: &Arc<Self>, mounted: &Remembered, why: &Failure) {
         let fs = &mounted.fs;
         let dir = mounted.dir.display();
         let text = format!(
@@ -33,16 +33,15 @@ impl Mounts {
         let is_first = self.state.lock().retried.insert(mounted.dir.clone());
         if is_first {
             self.report_dead(mounted, why);
-            self.node
-                .spawn(self.clone().retry(mounted.dir.clone(), stays));
+            self.node.spawn(self.clone().retry(mounted.dir.clone()));
         }
     }
 
-    async fn retry(self: Arc<Self>, dir: PathBuf, stays: bool) {
+    async fn retry(self: Arc<Self>, dir: PathBuf) {
         let mut pause = POLL_INTERVAL;
         let mut next_attempt = Instant::now() + pause;
         while let Some(missing) = self.missing_or_retire(&dir) {
-            let has_left = matches!(table::mounted_at(&dir), Ok(None)) && stays;
+            let has_left = matches!(table::mounted_at(&dir), Ok(None));
             if !has_left && Instant::now() < next_attempt {
                 sleep(POLL_INTERVAL).await;
                 continue;
@@ -51,8 +50,8 @@ impl Mounts {
             // Another mount of the same connection may have outlived this one.
             let first = self.choose_first(missing.clone());
             if first != missing {
-                self.restore_or_tell(first, stays).await;
-            } else if let Err(why) = self.try_restoring(missing.clone(), stays).await {
+                self.restore_or_tell(first).await;
+            } else if let Err(why) = self.try_restoring(missing.clone()).await {
                 self.report_dead(&missing, &why);
                 let pause_max = if missing.device.is_empty() {
                     PAUSE_AFTER_MOUNT_MAX

@@ -123,9 +123,8 @@ impl Mounts {
         let served = self
             .serve(fs, dir, options, Session::new(fuse, is_detached))
             .await;
-        match served {
-            Ok(()) => self.anchor(dir).dismiss(),
-            Err(_) => self.state.lock().missing.extend(before),
+        if served.is_err() {
+            self.state.lock().missing.extend(before);
         }
 
         served
@@ -368,7 +367,7 @@ impl Mounts {
             format!("the mount of {fs} on {dir} failed, and pulsard mounts it again: {why}"),
         );
         tokio::time::sleep(AGAIN).await;
-        this.restore_or_tell(mounted, true).await;
+        this.restore_or_tell(mounted).await;
     }
 
     /// Reports an unmount, and notes the dead mount that it has uncovered.

@@ -15,12 +15,9 @@ fn samples() -> Vec<(&'static str, Fact)> {
     let owner = 0xa8;
     let at = Ticks(0xa9);
 
-    let greeted = |is_recent| {
-        Fact::Greeted(Greeting {
-            version: (7, 31),
-            flags: 0xb1,
-            is_recent,
-        })
+    let greeting = Greeting {
+        version: (7, 31),
+        flags: 0xb1,
     };
     let lock = |space, kind| {
         let target = LockTarget {
@@ -55,8 +52,7 @@ fn samples() -> Vec<(&'static str, Fact)> {
     };
 
     vec![
-        ("greeted", greeted(false)),
-        ("greeted, recent", greeted(true)),
+        ("greeted, recent", Fact::Greeted(greeting)),
         ("open", Fact::Open { handle, node }),
         ("owner", Fact::Owner { handle, owner }),
         ("owes", Fact::Owes { handle }),
@@ -81,7 +77,6 @@ fn samples() -> Vec<(&'static str, Fact)> {
         ("proxy", Fact::Proxy { ino: Ino(node) }),
         ("failed", Fact::Failed { handle }),
         ("holder", Fact::Holder { handle, program }),
-        ("lost locks", Fact::LostLocks { node, last: 0xb4 }),
         (
             "spoiled",
             Fact::Spoiled {

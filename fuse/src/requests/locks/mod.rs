@@ -392,9 +392,6 @@ impl Context {
 
     /// Returns when a signal has reached a caller.
     pub(crate) async fn signalled(&self, applicant: &Applicant<'_>) {
-        if !self.is_recent() {
-            return applicant.thread.interrupted().await;
-        }
         self.waits.interrupted(applicant.request.id()).await;
         // On a local file system, no signal makes a call fail that gets its lock at once.
         tokio::time::sleep(PATIENCE).await;

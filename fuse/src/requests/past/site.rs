@@ -130,15 +130,6 @@ impl Context {
         }
     }
 
-    /// The epoch of a handle's open. The handles of older versions have none, and an upgrade must
-    /// not end them because of an earlier revert.
-    fn epoch_of(&self, handle: FileHandle) -> Epoch {
-        match handle.0 >> NUMBER_BITS {
-            0 => self.inherited_epoch.get().copied().unwrap_or_default(),
-            number => Epoch(number),
-        }
-    }
-
     /// The inode that a request means. Fails with `Stale` if its snapshot is gone, or has reverted
     /// since the open.
     pub(super) fn site(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<Site> {
@@ -148,7 +139,7 @@ impl Context {
         );
         if let Some(handle) = handle
             && root.revert.has_changed(root.number)
-            && root.revert.abandons(self.epoch_of(handle))
+            && root.revert.abandons(Epoch(handle.0 >> NUMBER_BITS))
         {
             return Err(FsError::Stale);
         }

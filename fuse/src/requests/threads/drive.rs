@@ -97,14 +97,13 @@ impl Fuse {
         let waits = cx.waits.clone();
         let waiting = waits.add(id);
 
-        let gets_interrupts = cx.is_recent();
         let killed = async move {
             match on_kill {
                 OnKill::Continue => std::future::pending().await,
                 // The kernel interrupts the request of a killed thread, so polling can wait until
                 // then.
-                OnKill::Stop if gets_interrupts => waits.interrupted(id).await,
-                OnKill::Stop | OnKill::StopUnasked => {}
+                OnKill::Stop => waits.interrupted(id).await,
+                OnKill::StopUnasked => {}
             }
             thread.killed().await;
         };

@@ -91,7 +91,6 @@ pub(crate) const POSTCARD: &[&str] = &[
     "daemon::mounts::restore::rebind::Order",
     "fuse::helper::orders::Order",
     "sld::absence::record::GrantEntry",
-    "daemon::mounts::keep::restart::Saved<fuse::OldTables>",
     "daemon::mounts::keep::restart::Saved<fuse::SavedMount>",
     "fuse::Unanswered",
     "kv::Session",

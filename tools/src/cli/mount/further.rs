@@ -15,7 +15,7 @@ use daemon::settings::Settings;
 use fuse::{SharedMount, Unmount};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use node::failure::{Cause, Context, Outcome, bail};
+use node::failure::{Context, Outcome, bail};
 use node::report::answer::Answer;
 use std::fs::File;
 use std::hash::{DefaultHasher, Hasher};
@@ -75,8 +75,8 @@ pub(super) fn mount(
     let (connection, child) = match client.call_with(request, Some(for_daemon), SERVED, tell_once())
     {
         Ok(Answer::Connection { id, child }) => (id, child),
-        Err(failure) if failure.cause != Some(Cause::UnknownRequest) => return Err(failure),
-        _ => return Ok(false),
+        Err(failure) => return Err(failure),
+        Ok(_) => return Ok(false),
     };
 
     let shared = match prepare(fuse, source, options) {

@@ -146,20 +146,6 @@ fn refuse_dirsync(options: &MountOptions, advice: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// Warns if a mount has asked for `dirsync` in vain. After an upgrade, the previous daemon runs
-/// until its restart, and only records that option for its successor.
-fn warn_of_late_dirsync(client: &Client, options: &MountOptions) {
-    if wants_dirsync(options)
-        && let Ok(Answer::Status(status)) = client.call(Request::Status, QUICK)
-        && !status.mounts.iter().any(|mount| mount.is_dirsync)
-    {
-        tell!(
-            "mount.pulsarfs: the running pulsard is too old for the option dirsync; it takes \
-             effect after 'pulsar restart'"
-        );
-    }
-}
-
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
 pub(super) fn run_as_remote(place: &DaemonChoice, args: MountArgs) -> Outcome<u8> {
     let name = format!(
@@ -299,21 +285,12 @@ fn mount_filesystem(
         );
     }
 
-    let mut options = options.clone();
-    // After an upgrade, the previous daemon runs until its restart.
-    options.parsed.is_for_old_daemon = matches!(
-        client.try_call(Request::KnowsHiddenRoots, SERVED)?,
-        Answer::Error { .. }
-    );
+    // The daemon forgets the mounts that a user has unmounted, before their numbers return.
+    client.try_call(Request::KnowsHiddenRoots, SERVED)?;
 
-    // Scripts find their mount by the source that they gave. But an old daemon would not know it
-    // with the prefix.
-    let source = if options.parsed.is_for_old_daemon {
-        args.name.clone()
-    } else {
-        format!("{prefix}{}", args.name)
-    };
-    share_or_mount(place, &client, args, &source, &dir, &options)?;
+    // Scripts find their mount by the source that they gave.
+    let source = format!("{prefix}{}", args.name);
+    share_or_mount(place, &client, args, &source, &dir, options)?;
 
     let note =
         || utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into());
@@ -322,7 +299,7 @@ fn mount_filesystem(
     }
 
     args.trace("pulsard serves it");
-    tell_limits(&client, &options, namespace, &dir)
+    tell_limits(namespace, &dir)
 }
 
 /// Shares the connection of an earlier mount, or else makes a new one.
@@ -467,13 +444,7 @@ fn mount_and_wait(
 }
 
 /// Tells the user what the new mount cannot do on this machine.
-fn tell_limits(
-    client: &Client,
-    options: &MountOptions,
-    namespace: Option<&Path>,
-    dir: &Path,
-) -> Outcome<()> {
-    warn_of_late_dirsync(client, options);
+fn tell_limits(namespace: Option<&Path>, dir: &Path) -> Outcome<()> {
     for lack in &kernel_lacks() {
         say!("mount.pulsarfs: on this kernel, {lack}");
     }
@@ -796,7 +767,6 @@ fn remount(
         .cloned()
         .collect();
     client.call(Request::Remount { dir, options: kept }, QUICK)?;
-    warn_of_late_dirsync(&client, options);
     Ok(())
 }
 
