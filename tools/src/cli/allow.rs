@@ -2,13 +2,13 @@
 
 use super::DaemonChoice;
 use super::cluster::{CHANGE, unexpected};
-use super::ha::{all_items, user};
+use super::ha::user;
 use super::leave::confirm;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer};
 use daemon::settings::{Settings, set_allowed};
-use node::failure::{Cause, EXIT_USAGE, Failure, Outcome, bail};
+use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use services::admin::Order;
 use services::spec::ROOT;
@@ -62,22 +62,14 @@ impl AllowArgs {
 }
 
 /// Names all that would stop on this node with the new list.
-fn ending(place: &DaemonChoice, node: &str, list: &[String]) -> Outcome<Vec<String>> {
+fn ending(place: &DaemonChoice, list: &[String]) -> Outcome<Vec<String>> {
     match place
         .client()?
         .try_call(Request::Services(Order::TryConsent(list.into())), CHANGE)
     {
         Ok(Answer::Done { text }) => Ok(text.lines().map(Into::into).collect()),
         Err(NoAnswer::NotRunning(..)) => Ok(Vec::new()),
-        // An older daemon can only say what runs here.
-        Ok(Answer::Error { .. }) => {
-            let here = all_items(place)?
-                .into_iter()
-                .filter(|item| item.node.as_deref() == Some(node));
-            Ok(here
-                .map(|item| format!("{} {}", item.kind, item.name))
-                .collect())
-        }
+        Ok(Answer::Error { message }) => Err(Client::failure(message)),
         Ok(other) => Err(unexpected(&other)),
         Err(error) => Err(Failure::new(error.to_string())),
     }
@@ -90,7 +82,7 @@ fn confirm_ending(
     name: &str,
     list: &[String],
 ) -> Outcome<()> {
-    let ending = match ending(place, name, list) {
+    let ending = match ending(place, list) {
         Ok(ending) => ending.join(", "),
         Err(_) if args.yes => return Ok(()),
         Err(error) => bail!(
@@ -128,13 +120,6 @@ fn change(
     settings: &Settings,
     list: &[String],
 ) -> Outcome<()> {
-    // An older daemon could not read its settings afterwards, and so could not restart.
-    if let Err(failure) = client.call(Request::RenewConsent, CHANGE)
-        && matches!(failure.cause, Some(Cause::UnknownRequest))
-    {
-        return Err(failure);
-    }
-
     let name = &settings.name;
     let before = &settings.allow;
     let has_root = list.iter().any(|user| user == ROOT);

@@ -67,9 +67,6 @@ pub(super) fn run(place: &DaemonChoice, args: &HealArgs) -> Outcome<u8> {
     let answer = place.client()?.call(Request::Status, CHANGE)?;
     let status = expect_answer!(answer, Answer::Status(status) => status);
     let Some(healing) = &status.healing else {
-        if status.current {
-            bail!("the healing needs a version newer than 1.0.0-rc.3 on all nodes; upgrade them");
-        }
         bail!("this node cannot reach the majority of its cluster; see 'pulsar status'");
     };
 

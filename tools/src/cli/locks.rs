@@ -32,10 +32,7 @@ pub(super) fn run(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
         tell!("the list omits {} more locks", report.omitted);
     }
     for node in &report.silent {
-        tell!(
-            "the list lacks the locks of node {node}: it does not answer, or runs an older \
-             version; see 'pulsar status'"
-        );
+        tell!("the list lacks the locks of node {node}: it does not answer; see 'pulsar status'");
     }
     Ok(0)
 }

@@ -11,7 +11,7 @@ use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::control::transfer::Order;
 use fs::transfer::OWN_DIRECTORY;
-use node::failure::{Cause, Outcome};
+use node::failure::Outcome;
 use node::report::answer::Answer;
 use node::report::preview::{Contents, TargetPreview};
 use node::report::status::ServiceState;
@@ -51,7 +51,6 @@ pub(super) fn services(client: &Client, fs: &str, path: &Path) -> Outcome<Servic
             .iter()
             .filter_map(|dir| dir.strip_prefix(&prefix));
         let dirs = Vec::from_iter(dirs.map(Path::new));
-        // An older daemon names only the file systems.
         if path.parent().is_none() || dirs.iter().any(|dir| dir.starts_with(&path)) {
             found.within.push(service.name);
         } else if dirs.iter().any(|dir| path.starts_with(dir)) {
@@ -63,14 +62,7 @@ pub(super) fn services(client: &Client, fs: &str, path: &Path) -> Outcome<Servic
 
 /// Says what an order would overwrite or stop.
 pub(super) fn of_order(client: &Client, order: &Order) -> Outcome<Vec<String>> {
-    let answer = match ask(client, Order::Preview(Box::new(order.clone()))) {
-        Err(failure) if failure.cause == Some(Cause::UnknownRequest) => {
-            let text =
-                "pulsard cannot say what this overwrites, until 'pulsar restart' upgrades it.";
-            return Ok(vec![text.into()]);
-        }
-        answer => answer?,
-    };
+    let answer = ask(client, Order::Preview(Box::new(order.clone())))?;
     let mut lines = expect_answer!(answer, Answer::Transfer(TransferReport::Preview(all)) => all);
 
     if let Order::Demote { fs } = order
@@ -87,7 +79,7 @@ pub(super) fn of_order(client: &Client, order: &Order) -> Outcome<Vec<String>> {
 /// Says what a receiver undoes when it returns a directory to a snapshot.
 pub(super) fn of_rollback(site: &Site, snapshot: &str) -> Outcome<Vec<String>> {
     // A count that fails must not block a fail-over.
-    let changes = match site.changes_since(snapshot).unwrap_or_default() {
+    let changes = match site.changes_since(snapshot).ok() {
         Some(changes) if changes.count == 0 => return Ok(Vec::new()),
         Some(changes) => changes.to_string(),
         None => format!("changes since {snapshot}"),
@@ -138,7 +130,7 @@ pub(super) fn of_target(
 
     let bases = site.bases()?;
     if let Some(base) = bases.iter().find(|base| Some(&*base.uuid) == common_uuid) {
-        preview.changes = site.changes_since(&base.name)?;
+        preview.changes = Some(site.changes_since(&base.name)?);
     }
     let Services { within, around } = services(&site.client, &site.fs, Path::new(&site.dir()))?;
     preview.services = [within, around].concat();

@@ -26,7 +26,7 @@ pub(super) fn check(client: &Client, scope: ProbeScope, consent: Consent) -> Out
         _ => "Programs on all nodes may have to wait for some data until this node is back.",
     };
 
-    // A daemon that is frozen, absent or older must not hold the command up.
+    // A daemon that is frozen or absent must not hold the command up.
     if client.try_call(Request::Ping, QUICK).is_err() {
         return Ok(());
     }

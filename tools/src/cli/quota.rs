@@ -22,7 +22,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The root of a mount that an older version has made has this inode number.
+/// The root of a mount without a hidden root has this inode number.
 const FUSE_ROOT: u64 = 1;
 /// Scripts count these columns from both ends, so a new one belongs in the middle.
 const HEADS: [&str; 6] = ["WHO", "USED", "FULL", "LIMIT", "FILES", "FILE LIMIT"];

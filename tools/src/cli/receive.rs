@@ -390,7 +390,7 @@ fn with_target<T>(
     work: impl FnOnce(Option<&Site>, &mut Target<'_>) -> Outcome<T>,
 ) -> Outcome<T> {
     let site = Site::of(place, dir)?;
-    let known_revert = site.as_ref().map_or(Ok(None), Site::last_revert)?;
+    let known_revert = site.as_ref().map(Site::last_revert).transpose()?;
     let sync = |root: &OwnedFd| {
         let Some(site) = &site else {
             return Ok(rustix::fs::syncfs(root)?);
@@ -398,8 +398,8 @@ fn with_target<T>(
         let synced = site.sync(root);
 
         // A revert undoes durable changes too, so the receiver must not store its position.
-        if known_revert.is_some()
-            && site.last_revert().map_err(std::io::Error::other)? > known_revert
+        if let Some(known) = known_revert
+            && site.last_revert().map_err(std::io::Error::other)? > known
         {
             return Err(std::io::Error::other(sld::DiskError::Reverted));
         }
@@ -430,7 +430,7 @@ fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<Stri
 
     // A revert can undo the stream's data, and spare the record of its arrival. The snapshot below
     // comes later, so nothing else would show that.
-    if let Some(last) = site.map_or(Ok(None), Site::last_revert)?
+    if let Some(last) = site.map(Site::last_revert).transpose()?
         && last.0 > target.state.known_revert
     {
         target.state.known_revert = last.0;

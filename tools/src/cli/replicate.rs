@@ -10,7 +10,7 @@ use cluster::config::{ReplicaOptions, TimeOfDay};
 use daemon::control::client::Client;
 use daemon::control::transfer::{Order, RoleOrder, Start, Wish};
 use daemon::transfer::Address;
-use node::failure::{Cause, Outcome, bail};
+use node::failure::{Outcome, bail};
 use node::report::answer::Answer;
 use node::report::replicas::{ReplicaState, RoleStatus, advise_on_silence, explain_promotion};
 use node::report::size::{Size, duration, human};
@@ -222,31 +222,17 @@ impl Orders {
             program,
         };
 
-        // An older daemon knows only the first form.
-        Ok(
-            if options == ReplicaOptions::default() && !reset && !stages && start == Start::Plain {
-                Order::Add {
-                    fs,
-                    target,
-                    every_s,
-                    ssh,
-                }
-            } else {
-                Order::Replicate {
-                    fs,
-                    wish: Wish {
-                        target,
-                        every_s,
-                        ssh,
-                        options,
-                        reset,
-                        stages,
-                        start,
-                        discards,
-                    },
-                }
-            },
-        )
+        let wish = Wish {
+            target,
+            every_s,
+            ssh,
+            options,
+            reset,
+            stages,
+            start,
+            discards,
+        };
+        Ok(Order::Replicate { fs, wish })
     }
 }
 
@@ -261,10 +247,8 @@ fn replicas(client: &Client, fs: Option<&str>) -> Outcome<Vec<ReplicaStatus>> {
 }
 
 fn roles(client: &Client, fs: Option<&str>) -> Outcome<Vec<RoleStatus>> {
-    let all = match ask(client, Order::Roles) {
-        Err(failure) if failure.cause == Some(Cause::UnknownRequest) => Vec::new(),
-        answer => expect_answer!(answer?, Answer::Transfer(TransferReport::Roles(roles)) => roles),
-    };
+    let answer = ask(client, Order::Roles)?;
+    let all = expect_answer!(answer, Answer::Transfer(TransferReport::Roles(roles)) => roles);
     Ok(all
         .into_iter()
         .filter(|role| fs.is_none_or(|fs| role.fs == fs))

@@ -25,7 +25,7 @@ use fs::transfer::receive::Omissions;
 use fs::transfer::record::{Path as Inner, Subject};
 use linux::Device;
 use linux::mounts::Mounted;
-use node::failure::{Cause, Context, Outcome, bail};
+use node::failure::{Context, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::preview::{Changes, show_time};
@@ -233,14 +233,10 @@ impl Site {
     }
 
     /// The epoch of the file system's last revert.
-    /// `None` if the daemon is too old to know the question.
-    pub(super) fn last_revert(&self) -> Outcome<Option<cluster::Epoch>> {
+    pub(super) fn last_revert(&self) -> Outcome<cluster::Epoch> {
         let fs = self.fs.clone();
-        let answer = match ask(&self.client, Order::LastRevert { fs }) {
-            Err(failure) if failure.cause == Some(Cause::UnknownRequest) => return Ok(None),
-            answer => answer?,
-        };
-        expect_answer!(answer, Answer::Transfer(TransferReport::LastRevert(at)) => Ok(Some(at)))
+        let answer = ask(&self.client, Order::LastRevert { fs })?;
+        expect_answer!(answer, Answer::Transfer(TransferReport::LastRevert(at)) => Ok(at))
     }
 
     /// The snapshots from which a stream can start, newest first.
@@ -271,18 +267,15 @@ impl Site {
         expect_answer!(answer, Answer::Transfer(TransferReport::Differences(lines)) => Ok(lines))
     }
 
-    /// `None` if the daemon is too old to count them.
-    pub(super) fn changes_since(&self, snapshot: &str) -> Outcome<Option<Changes>> {
+    /// Counts the changes since a snapshot.
+    pub(super) fn changes_since(&self, snapshot: &str) -> Outcome<Changes> {
         let order = Order::Changes {
             fs: self.fs.clone(),
             snapshot: snapshot.into(),
             dir: self.scope.dir.clone(),
         };
-        let answer = match ask(&self.client, order) {
-            Err(failure) if failure.cause == Some(Cause::UnknownRequest) => return Ok(None),
-            answer => answer?,
-        };
-        expect_answer!(answer, Answer::Transfer(TransferReport::Changes(all)) => Ok(Some(all)))
+        let answer = ask(&self.client, order)?;
+        expect_answer!(answer, Answer::Transfer(TransferReport::Changes(all)) => Ok(all))
     }
 
     /// Takes the snapshot of a stream that has arrived, and returns its name.

@@ -15,7 +15,7 @@ use daemon::control::transfer::{Applicant, Order, RoleOrder};
 use fs::ops::LOST_AND_FOUND;
 use fs::transfer::OWN_DIRECTORY;
 use fs::transfer::record::Subject;
-use node::failure::{Cause, Context, Outcome, bail};
+use node::failure::{Context, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::names::show_name;
 use node::report::replicas::{PlaceReport, SiteReport};
@@ -33,31 +33,16 @@ use tokio::time::Instant;
 /// minute.
 const RECEIVER_TIME_MAX: Duration = Duration::from_secs(75);
 
-/// `None` if the daemon is too old to know roles.
-fn ask_role(
-    client: &Client,
-    fs: &str,
-    order: RoleOrder,
-    fd: Option<OwnedFd>,
-) -> Outcome<Option<Answer>> {
-    match call(
-        client,
-        Order::Role {
-            fs: fs.into(),
-            order,
-        },
-        fd,
-    ) {
-        Err(failure) if failure.cause == Some(Cause::UnknownRequest) => Ok(None),
-        answer => answer.map(Some),
-    }
+fn ask_role(client: &Client, fs: &str, order: RoleOrder, fd: Option<OwnedFd>) -> Outcome<Answer> {
+    let fs = fs.into();
+    call(client, Order::Role { fs, order }, fd)
 }
 
 /// Returns the socket that keeps the admission of this process, if it needs one.
 fn apply(client: &Client, fs: &str, order: RoleOrder) -> Outcome<Option<UnixStream>> {
     let (own, theirs) = UnixStream::pair().context(|| "cannot create a socket".into())?;
     let answer = ask_role(client, fs, order, Some(theirs.into()))?;
-    Ok(matches!(answer, Some(Answer::Done { text }) if !text.is_empty()).then_some(own))
+    Ok(matches!(answer, Answer::Done { text } if !text.is_empty()).then_some(own))
 }
 
 /// Whether a directory has no names but the receiver's own directory and an empty `lost+found`.
@@ -187,16 +172,15 @@ pub(super) fn describe(place: &DaemonChoice, args: &ReceiveArgs) -> Outcome<Plac
 /// replica.
 pub(super) fn promote_as_it_is(client: &Client, fs: &str) -> Outcome<Option<String>> {
     Ok(match ask_role(client, fs, RoleOrder::Promote, None)? {
-        Some(Answer::Done { text }) if !text.is_empty() => Some(text),
+        Answer::Done { text } if !text.is_empty() => Some(text),
         _ => None,
     })
 }
 
-/// `None` if the daemon is too old to know roles.
 fn site_of(client: &Client, fs: &str) -> Outcome<Option<SiteReport>> {
     let answer = ask_role(client, fs, RoleOrder::Describe, None)?;
     Ok(
-        if let Some(Answer::Transfer(TransferReport::Site(site))) = answer {
+        if let Answer::Transfer(TransferReport::Site(site)) = answer {
             Some(site)
         } else {
             None
@@ -259,7 +243,7 @@ pub(super) fn promote(place: &DaemonChoice, fs: &str, consent: Consent) -> Outco
     consent.obtain(&preview_drop(place, &dir)?)?;
     let only_streams_wrote = only_streams_wrote(&client, fs)?;
     let Some(_admission) = apply(&client, fs, RoleOrder::BeginPromotion)? else {
-        bail!("pulsard is too old to know replicas; run 'pulsar restart'");
+        bail!("pulsard has not admitted the promotion of {fs}; try again");
     };
     until_unlocked(&dir)?;
 

@@ -57,7 +57,7 @@ pub(super) fn wait_for_mounts(place: &DaemonChoice, settings: &Settings) {
     loop {
         let broken = match client.try_call(Request::Broken { follow: false }, QUICK) {
             Ok(Answer::Broken(broken)) => Some(broken),
-            // The daemon is too old to tell, or this user may not ask.
+            // The daemon cannot tell, or this user may not ask.
             Ok(_) | Err(NoAnswer::NotAllowed(_)) => return,
             Err(_) if Settings::require_not_removed(&place.config_file()).is_err() => return,
             Err(_) => None,

@@ -128,7 +128,7 @@ impl Volumes {
         if self.retention()?.is_zero() {
             return self.remove(name);
         }
-        // The daemon may be older than this driver. A wrong date cannot shorten the retention.
+        // The daemon may be away. A wrong date cannot shorten the retention.
         let now_s = self
             .daemon
             .date_s()

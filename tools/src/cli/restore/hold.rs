@@ -36,7 +36,7 @@ impl SourceHold {
         });
         let client = place.client()?;
         let answer = match client.call_with(request, Some(theirs.into()), CHANGE, drop) {
-            // For rc.4: its daemon runs until somebody restarts it.
+            // Window rc.4: its daemon runs until somebody restarts it.
             Err(failure) if failure.cause == Some(Cause::UnknownRequest) => {
                 if is_forced {
                     return Ok(SourceHold(None));

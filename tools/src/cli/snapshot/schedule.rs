@@ -149,7 +149,7 @@ fn store(
         result => return result,
     }
 
-    // For rc.4: its daemon runs until somebody restarts it, and knows no edits.
+    // Window rc.4: its daemon runs until somebody restarts it, and knows no edits.
     let order = match args.at.clone() {
         _ if !new.paths.is_empty() => SnapshotOrder::ScheduleScoped(new),
         Some(at) => SnapshotOrder::ScheduleAt(new.schedule, at),

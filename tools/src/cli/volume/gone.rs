@@ -55,7 +55,7 @@ impl Gone {
             snapshot,
             successor,
         } = self;
-        // A new volume replaces nothing, so an older daemon does no harm there.
+        // A new volume replaces nothing, so it needs no guard.
         let is_forced = force || successor.is_none();
         let _hold = SourceHold::take(place, name.fs(), &snapshot, is_forced)?;
         let Some(successor) = successor else {

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// The interval between two looks at the socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// `None` if the daemon is away or too old, or the snapshot is gone. The copy can still work, or
+/// `None` if the daemon is away, or the snapshot is gone. The copy can still work, or
 /// fails with a better reason.
 fn ask(client: &Client, fs: &str, snapshot: &str) -> Option<UnixStream> {
     let (own, theirs) = UnixStream::pair().ok()?;

@@ -79,11 +79,6 @@ fn tenancy(
 impl Link {
     /// Sends a request. A restart of the daemon only delays it.
     fn ask(&self, request: &Request) -> Result<Answer> {
-        self.ask_or_else(request, None)
-    }
-
-    /// Like `ask`, but sends `older` to a daemon that does not know the request.
-    fn ask_or_else(&self, request: &Request, older: Option<&Request>) -> Result<Answer> {
         let mut patience = WAITS_MAX;
         let mut has_told = false;
         // The snapshot of a clone waits up to a minute for an absent node.
@@ -104,11 +99,6 @@ impl Link {
                 Err(failure) => failure,
                 Ok(answer) => return Ok(answer),
             };
-            if let Some(older) = older
-                && failure.cause == Some(node::failure::Cause::UnknownRequest)
-            {
-                return self.ask(older);
-            }
             match self.client.try_call(Request::Ping, QUICK) {
                 Ok(_) => return Err(Error::new(Kind::Failed, failure.message)),
                 Err(NoAnswer::Starting | NoAnswer::Broken(_)) if patience > 0 => patience -= 1,
@@ -502,7 +492,7 @@ impl Daemon for Link {
                     paths: vec![path.into()],
                     or_whole: true,
                 };
-                self.ask_or_else(&Request::Snapshots(fs.into(), order), Some(&whole))
+                self.ask(&Request::Snapshots(fs.into(), order))
             }
             None => self.ask(&whole),
         };

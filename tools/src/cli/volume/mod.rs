@@ -567,8 +567,7 @@ fn set(volumes: &Volumes, name: &Name, options: &[VolumeOption]) -> Outcome<()> 
 /// Fails if a node has mounted a volume by its path. Such a mount has no tenancy.
 fn require_unmounted(place: &DaemonChoice, name: &Name) -> Outcome<()> {
     let order = VolumeOrder::Mounts(name.fs().into(), name.name().into());
-    // A daemon of an older version does not know this order.
-    if let Ok(Answer::Volumes(VolumeAnswer::Mounts(mounts))) = link(place)?.0.order(order)
+    if let Answer::Volumes(VolumeAnswer::Mounts(mounts)) = link(place)?.0.order(order)?
         && !mounts.is_empty()
     {
         bail!(
@@ -833,13 +832,8 @@ pub(super) fn require_no_tenant(
     path: &str,
     is_forced: bool,
 ) -> Outcome<()> {
-    // A daemon of an older version has no tenancies.
-    let Some((daemon, mut tenancies)) = open(place)
-        .ok()
-        .and_then(|volumes| Some((volumes.daemon.clone(), volumes.daemon.tenancies(fs).ok()?)))
-    else {
-        return Ok(());
-    };
+    let daemon = open(place)?.daemon.clone();
+    let mut tenancies = daemon.tenancies(fs)?;
 
     tenancies.retain(|tenancy| tenancy.dir != 0 && (!is_forced || tenancy.is_of_other_command()));
     if tenancies.is_empty() {

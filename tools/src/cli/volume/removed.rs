@@ -6,7 +6,6 @@ use crate::cli::leave::confirm_deletion;
 use crate::show::table_with;
 use crate::show::tables::Narrow;
 use clap::Args;
-use cluster::shell::clock::unix_seconds;
 use node::failure::{Outcome, bail};
 use node::report::size::{duration, human};
 use serde::Serialize;
@@ -88,26 +87,7 @@ fn all(volumes: &Volumes) -> Outcome<Vec<Removed>> {
 fn all_with_ages(volumes: &Volumes) -> Outcome<Vec<(Removed, Age)>> {
     let mut all = Vec::new();
     for fs in volumes.filesystems()? {
-        let removed = volumes.removed(&fs)?;
-        if removed.is_empty() {
-            continue;
-        }
-        if volumes.daemon.date_s().is_ok() {
-            all.extend(volumes.removed_with_ages(&fs)?);
-            continue;
-        }
-
-        // The daemon of an older version runs until its restart, and goes by this machine's clock.
-        for removed in removed {
-            let age = Duration::from_secs(unix_seconds().saturating_sub(removed.removed_s));
-            all.push((
-                removed,
-                Age {
-                    shown: age,
-                    proven: age,
-                },
-            ));
-        }
+        all.extend(volumes.removed_with_ages(&fs)?);
     }
     Ok(all)
 }
