@@ -24,6 +24,49 @@ replace_own_installation() {
     done
 }
 
+# Fails while a daemon runs from which the new program could not take everything over, because systemd would start that program after
+# a crash. Only the previous program is here yet. tools/src/cli/upgrade.rs makes the same check.
+check_upgrade() {
+    last=1.0.0-rc.4
+    [ -e /etc/pulsar/pulsar.toml ] && [ -x /usr/sbin/pulsar ] || return 0
+    status=$(/usr/sbin/pulsar status --json) || true
+    has() { printf '%s\n' "$status" | grep -q "^  $1"; }
+    # Only a daemon that answers lists the mirrors.
+    has '"mirrors":' || return 0
+
+    # Window rc.4: its status names no level, but has the healing from level 14 on.
+    if ! has '"healing":' || { has '"current": true' && has '"healing": null'; }; then
+        echo "This version can only take over from a cluster whose nodes all run $last. Nothing was changed."
+        echo "Either upgrade each node to $last first. Or upgrade with all nodes stopped: stop the services, unmount, and run"
+        echo "'pulsar stop' on each node before you start the new version on any."
+        return 1
+    fi >&2
+
+    survivors=$(list_old_mounts; list_old_services)
+    if [ -n "$survivors" ]; then
+        echo "This version cannot take over what a version before $last has started. Nothing was changed."
+        printf '%s\n' "$survivors"
+        echo "Do that while $last runs, and install the package again. Or upgrade with all nodes stopped."
+        return 1
+    fi >&2
+}
+
+list_old_mounts() {
+    printf '%s\n' "$status" | grep -B1 '"is_outdated": true' |
+        sed -n 's/^ *"dir": "\(.*\)",$/  the mount on \1: unmount it, and mount it again/p'
+}
+
+list_old_services() {
+    control=$(sed -n "s/^ *control *= *[\"']\([^\"']*\).*/\1/p" /etc/pulsar/pulsar.toml)
+    control=${control:-/run/pulsar/control.sock}
+    name=${control##*/}
+    for traces in "${control%/*}/${name%.*}.keepers"/*.json; do
+        [ -e "$traces" ] && ! grep -q '"uses_permits":true' "$traces" || continue
+        group=${traces##*/}
+        echo "  service ${group%.json}: move it to another node, or stop it and start it again"
+    done
+}
+
 # Lets a running daemon switch to the new program with its mounts, or says what comes next.
 use_new_program() {
     reload_units

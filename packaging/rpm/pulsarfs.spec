@@ -6,6 +6,7 @@ Summary: %{pulsar_summary}
 License: MIT OR Apache-2.0
 %{?pulsar_homepage:URL: %{pulsar_homepage}}
 Requires: util-linux
+Requires(pre): grep, sed
 Requires(post): coreutils, grep
 Requires(postun): coreutils
 Suggests: criu, curl, iproute, iptables, logrotate
@@ -17,6 +18,10 @@ Suggests: criu, curl, iproute, iptables, logrotate
 cp -a '%{pulsar_work}/root/.' '%{buildroot}'
 
 # The first argument of each script counts the versions that are installed when the script's step ends.
+%pre
+%include %{pulsar_work}/steps
+check_upgrade
+
 %post
 %include %{pulsar_work}/steps
 keep_updatedb_out

@@ -53,6 +53,7 @@ mod token;
 mod top;
 mod troupe;
 mod umount;
+mod upgrade;
 mod volume;
 
 use crate::dev;

@@ -2,15 +2,17 @@
 
 use super::cluster::{say_done, unexpected, warn_of_setup};
 use super::consent::Consent;
+use super::upgrade::Obstacle;
 use super::{DaemonChoice, probes, start};
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::process::log_file;
 use daemon::settings::Settings;
-use node::failure::{Cause, Failure, Outcome, bail};
+use node::failure::{Cause, Failure, Outcome};
 use node::report::answer::{Answer, ProbeScope};
 use std::time::Duration;
 
+const KEEPS_RUNNING: &str = "pulsard keeps running";
 const POLL: Duration = Duration::from_millis(20);
 /// The new daemon may wait for other nodes that restart, and then for the proof of its locks.
 pub(super) const RESUME_TIME_MAX: Duration = Duration::from_secs(150);
@@ -32,23 +34,21 @@ fn tell_note(answer: Answer) {
 
 /// Lets the daemon hand over, and waits until the next one answers. Returns false if none runs.
 pub(super) fn replace_daemon(place: &DaemonChoice, client: &Client) -> Outcome<bool> {
+    // The daemon reports the mistakes in its settings. It also judges its cluster's level itself,
+    // with the program that it would run.
+    if let Ok(settings) = Settings::load(&place.config_file())
+        && let Some(survivors @ Obstacle::Survivors(_)) = Obstacle::find(&settings)?
+    {
+        return Err(survivors.refusal(KEEPS_RUNNING));
+    }
+
     probes::check(client, ProbeScope::Stop, Consent { yes: true })?;
     wait_for_absent(client);
     match client.try_call(Request::Restart, daemon::STOP_TIME_MAX) {
         Err(NoAnswer::Broken(_)) => {}
         Err(NoAnswer::NotRunning(..)) => return Ok(false),
         Err(other) => return Err(other.into()),
-        Ok(Answer::Error { message }) => {
-            let Failure { message, cause, .. } = Client::failure(message);
-            // Most refusals mean that the next daemon could not start, so a stop is no way out.
-            if cause != Some(Cause::UnknownRequest) {
-                bail!("{message}\npulsard keeps running");
-            }
-            bail!(
-                "the running version cannot hand over its mounts\npulsard keeps running. 'pulsar \
-                 stop' and 'pulsar start' also restart it, but programs then lose their open files"
-            );
-        }
+        Ok(Answer::Error { message }) => return Err(explain(Client::failure(message))),
         Ok(other) => return Err(unexpected(&other)),
     }
 
@@ -61,9 +61,21 @@ pub(super) fn replace_daemon(place: &DaemonChoice, client: &Client) -> Outcome<b
     }
 }
 
+/// Most refusals mean that the next daemon could not start, so a stop is no way out.
+fn explain(refusal: Failure) -> Failure {
+    let obstacle = match refusal.cause {
+        Some(Cause::UnknownRequest) => Some(Obstacle::OlderCluster),
+        _ => Obstacle::behind(&refusal.message),
+    };
+    match obstacle {
+        Some(obstacle) => obstacle.refusal(KEEPS_RUNNING),
+        None => Failure::new(format!("{refusal}\n{KEEPS_RUNNING}")),
+    }
+}
+
 /// This is a request of its own, so that an administrator who interrupts the wait gets no restart.
 fn wait_for_absent(client: &Client) {
-    // An older daemon does not know the request, and the restart reports each other failure.
+    // The restart reports each failure.
     let _ = client.call_with(
         Request::WaitForAbsent,
         None,

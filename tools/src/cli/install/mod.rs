@@ -3,6 +3,7 @@
 mod files;
 pub(super) mod updatedb;
 
+use super::upgrade::Obstacle;
 use crate::daemons;
 use clap::Args;
 use daemon::mounts::mount_points::MountPoints;
@@ -67,6 +68,16 @@ impl InstallArgs {
 
 pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
     args.check("apt install ./FILE.deb, or dnf install ./FILE.rpm")?;
+    let node = Settings::load(Path::new(CONFIG_FILE))
+        .ok()
+        .filter(|_| args.is_live() && !args.only_updatedb);
+    // After a crash, systemd would start the new program.
+    if let Some(settings) = &node
+        && let Some(obstacle) = Obstacle::find(settings)?
+    {
+        return Err(obstacle.refusal("nothing was installed"));
+    }
+
     updatedb::set(&args.root, true, args.dry_run);
     if args.only_updatedb {
         return Ok(0);
@@ -98,9 +109,6 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
     }
 
     args.systemctl("daemon-reload");
-    let node = Settings::load(Path::new(CONFIG_FILE))
-        .ok()
-        .filter(|_| args.is_live());
     match node.as_ref().map(process::daemon_of).transpose()? {
         Some(Some(_)) => {
             say_verbatim!("\npulsard still runs the previous program. Next:  pulsar restart")

@@ -9,3 +9,4 @@ mod older_clusters;
 pub(crate) mod packages;
 pub(crate) mod promises;
 pub(crate) mod upgrades;
+mod window;
