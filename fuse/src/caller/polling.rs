@@ -50,19 +50,6 @@ pub(super) fn is_killed(status: &Status) -> bool {
 }
 
 impl Thread {
-    async fn poll(self, pause: Duration, is_over: impl Fn(&Status) -> bool) {
-        loop {
-            tokio::time::sleep(pause).await;
-            match Status::of(self.0) {
-                Ok(Some(status)) if is_over(&status) => return,
-                Ok(Some(_)) | Err(_) => {}
-                // The kernel itself made the request (read-ahead, write-back), or a thread that
-                // cannot be seen from here.
-                Ok(None) => pending::<()>().await,
-            }
-        }
-    }
-
     /// For a thread that was interrupted: waits as long as routine signals are the only reason.
     pub(crate) async fn urgently_interrupted(self) {
         while Status::of(self.0)
@@ -89,7 +76,16 @@ impl Thread {
 
     /// Returns when the thread is being killed.
     pub(crate) async fn killed(self) {
-        self.poll(POLL, is_killed).await;
+        loop {
+            tokio::time::sleep(POLL).await;
+            match Status::of(self.0) {
+                Ok(Some(status)) if is_killed(&status) => return,
+                Ok(Some(_)) | Err(_) => {}
+                // The kernel itself made the request (read-ahead, write-back), or a thread that
+                // cannot be seen from here.
+                Ok(None) => pending::<()>().await,
+            }
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! descriptor.
 
 use crate::shell::failed;
-use linux::look::{self, IfKnown, Look};
+use linux::look::{self, Look};
 use linux::mounts::{self, Mounted};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
