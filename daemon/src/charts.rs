@@ -8,8 +8,8 @@
 mod load;
 mod series;
 
-use crate::lazy_file::LazyFile;
 use crate::settings::Settings;
+use crate::small_files::{Lazy, SmallFile};
 use load::{Interval, LoadMeter, LoadSample};
 use node::Node;
 use node::report::history::ProblemSpan;
@@ -81,7 +81,7 @@ pub(crate) struct ChartData {
 /// The samples of this node.
 pub(crate) struct Charts {
     node: Arc<Node>,
-    file: LazyFile,
+    file: SmallFile<Lazy>,
     samples: Mutex<Samples>,
 }
 
@@ -122,7 +122,7 @@ impl SpaceSeries {
 impl Charts {
     /// Continues the samples of the previous daemon. This blocks.
     pub(crate) fn load(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16]) -> Arc<Charts> {
-        let file = LazyFile::new(settings, cluster, FILE);
+        let file = SmallFile::lazy(settings, cluster, FILE);
         let stored = file.load::<Samples>().into_iter();
         let now_s = node.record_date_s();
         let newest = stored.max_by_key(|samples| {

@@ -5,8 +5,8 @@
 //!
 //! Excludes: how a daemon knows that its predecessor has crashed (`life`).
 
-use crate::lazy_file::LazyFile;
 use crate::settings::Settings;
+use crate::small_files::SmallFile;
 use node::Node;
 use node::report::size::duration;
 use node::report::status::{Problem, ProblemCode};
@@ -61,7 +61,7 @@ impl CrashSeries {
 
 /// Continues the series of the previous daemons in a task of the node. This blocks.
 pub(crate) fn follow(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16], has_crashed: bool) {
-    let file = LazyFile::new(settings, cluster, FILE);
+    let file = SmallFile::lazy(settings, cluster, FILE);
     let mut series = file.load::<CrashSeries>().pop().unwrap_or_default();
     if has_crashed {
         tracing::info!("the previous pulsard has ended without a clean stop");

@@ -6,8 +6,8 @@
 mod problems;
 pub mod spool;
 
-use crate::lazy_file::LazyFile;
 use crate::settings::Settings;
+use crate::small_files::{Lazy, SmallFile};
 use node::report::history::{CommandOutcome, Happening, HistoryEntry, HistoryReport};
 use node::report::status::{SCHEMA_VERSION, Status};
 use node::{LoggedEntry, Node};
@@ -37,7 +37,7 @@ const REPORT_EXCHANGES_MAX: usize = 12;
 pub(crate) struct History {
     node: Arc<Node>,
     node_name: String,
-    file: LazyFile,
+    file: SmallFile<Lazy>,
     /// A history that a daemon could not read, and has set aside.
     damaged_file: Option<PathBuf>,
     problem_changes: parking_lot::Mutex<ProblemChanges>,
@@ -48,7 +48,7 @@ pub(crate) struct History {
 impl History {
     /// Continues the history of the previous daemon. This blocks.
     pub(crate) fn load(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16]) -> Arc<History> {
-        let file = LazyFile::new(settings, cluster, FILE);
+        let file = SmallFile::lazy(settings, cluster, FILE);
         for entries in file.load::<Vec<LoggedEntry>>() {
             node.history().merge(entries);
         }

@@ -1,9 +1,9 @@
 //! The real machine of a node: its clock, its randomness, and its state directory.
 
 mod grant_file;
-pub(crate) mod vital_file;
 
 use crate::disks::{backing, power};
+use crate::small_files::SmallFiles;
 use cluster::BoxFuture;
 use cluster::config::Class;
 use grant_file::GrantFile;
@@ -13,8 +13,8 @@ use node::{Backing, Host};
 use sld::absence::GrantStore;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
-use vital_file::VitalFile;
 
 /// The time limit for a look at the storage below a disk, which can hang.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -30,8 +30,7 @@ pub fn wall_ns() -> u64 {
 
 pub(crate) struct Machine {
     pub state_dir: PathBuf,
-    /// See [`crate::settings::Settings::spare_dir`].
-    pub spare_dir: PathBuf,
+    pub files: Arc<SmallFiles>,
     /// The directory for the files that are valid until the next boot.
     pub boot_dir: PathBuf,
     /// See [`linux::boot_id`].
@@ -49,15 +48,12 @@ impl Host for Machine {
     }
 
     fn read(&self, file: &str) -> io::Result<Vec<u8>> {
-        let file = VitalFile::new(&self.state_dir, &self.spare_dir, file);
+        let file = self.files.vital(file);
         patiently(|| file.read())
     }
 
-    fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
-        let path = self.state_dir.join(file);
-        Box::pin(async {
-            tokio::task::spawn_blocking(move || linux::files::replace(&path, &bytes, 0o600)).await?
-        })
+    fn save(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, ()> {
+        Box::pin(self.files.clone().save(file, bytes))
     }
 
     fn write_vital(
@@ -65,7 +61,7 @@ impl Host for Machine {
         file: &'static str,
         bytes: Vec<u8>,
     ) -> BoxFuture<'static, io::Result<()>> {
-        let file = VitalFile::new(&self.state_dir, &self.spare_dir, file);
+        let file = self.files.vital(file);
         Box::pin(async { tokio::task::spawn_blocking(move || file.write(&bytes)).await? })
     }
 

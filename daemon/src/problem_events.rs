@@ -7,8 +7,8 @@
 
 mod replay;
 
-use crate::lazy_file::LazyFile;
 use crate::settings::Settings;
+use crate::small_files::{Lazy, SmallFile};
 use node::Node;
 use node::report::problem::{LastingProblem, ProblemWatch};
 use node::report::status::Status;
@@ -30,7 +30,7 @@ const PAUSE_FOR_EACH_NODE: Duration = Duration::from_millis(250);
 /// The daemon's watch over the problems.
 pub(crate) struct ProblemEvents {
     node: Arc<Node>,
-    file: LazyFile,
+    file: SmallFile<Lazy>,
     watch: watch::Sender<ProblemWatch>,
     pub replays: Replays,
 }
@@ -38,7 +38,7 @@ pub(crate) struct ProblemEvents {
 impl ProblemEvents {
     /// Continues the watch of the previous daemon. This blocks.
     pub(crate) fn load(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16]) -> ProblemEvents {
-        let file = LazyFile::new(settings, cluster, FILE);
+        let file = SmallFile::lazy(settings, cluster, FILE);
         let newest = file.load::<Vec<LastingProblem>>().pop();
         ProblemEvents {
             node: node.clone(),

@@ -21,18 +21,14 @@ pub trait Host: Send + Sync {
     /// `NotFound` if the node has never written it.
     fn read(&self, file: &str) -> io::Result<Vec<u8>>;
 
-    /// Replaces such a file atomically and durably.
-    fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>>;
+    /// Replaces such a file atomically and durably. After a failure, the host tells
+    /// [`crate::Node::note_save`] and keeps trying, so the caller can continue.
+    fn save(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, ()>;
 
-    /// Like `write`, for a file that must be written even on a full disk. If that fails all the
-    /// same, `read` still returns these bytes until the machine restarts.
-    fn write_vital(
-        &self,
-        file: &'static str,
-        bytes: Vec<u8>,
-    ) -> BoxFuture<'static, io::Result<()>> {
-        self.write(file, bytes)
-    }
+    /// Replaces a file that must be written even on a full disk. If that fails all the same, `read`
+    /// still returns these bytes until the machine restarts.
+    fn write_vital(&self, file: &'static str, bytes: Vec<u8>)
+    -> BoxFuture<'static, io::Result<()>>;
 
     /// Creates a small file in the state directory, makes it durable, and removes it.
     fn try_write(&self) -> BoxFuture<'static, io::Result<()>> {

@@ -3,11 +3,10 @@
 //! A quiet cluster saves nothing for days, so the failures of real saves do not suffice. The node
 //! also makes *trial writes* in its state directory.
 //!
-//! Invariants:
-//! - A failure stays in `status` until the same kind of save has succeeded.
-//! - A failed write of a file is repeated with each trial, unless a later write has replaced it.
+//! Invariant: a failure stays in `status` until the same kind of save has succeeded.
 //!
-//! Excludes: the schedule of the trials (`daemon`), and stepping back (`consensus`).
+//! Excludes: the writes of files and the schedule of the trials (`daemon`), and stepping back
+//! (`consensus`).
 
 use crate::disks::probes::until;
 use crate::node::Node;
@@ -63,62 +62,15 @@ impl Save {
     }
 }
 
-/// Writes a file each time that it is called.
-type FileWrite = Box<dyn Fn() -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
-
-/// The write that a file still needs. A write holds this lock, so that a repetition never overtakes
-/// newer contents.
-type PendingWrite = Arc<tokio::sync::Mutex<Option<FileWrite>>>;
-
 /// The saves of a node that have not succeeded yet.
 #[derive(Default)]
 pub(crate) struct Saves {
     failures: Mutex<BTreeMap<Save, String>>,
-    pending: Mutex<BTreeMap<&'static str, PendingWrite>>,
     /// The number of slow trials since the last quick one.
     slow_trials: Mutex<u32>,
 }
 
 impl Node {
-    /// Replaces a file in the state directory. After a failure, `status` reports that and the node
-    /// keeps trying, so the caller can continue.
-    pub(crate) async fn save_file(&self, name: &'static str, bytes: Vec<u8>) {
-        let host = self.host.clone();
-        let write = move || host.write(name, bytes.clone());
-        self.save_file_with(name, write).await;
-    }
-
-    /// Like `save_file`, for a file that the caller must write itself.
-    pub async fn save_file_with(
-        &self,
-        name: &'static str,
-        write: impl Fn() -> BoxFuture<'static, io::Result<()>> + Send + Sync + 'static,
-    ) {
-        let slot = Arc::clone(self.saves.pending.lock().entry(name).or_default());
-        let mut pending = slot.lock().await;
-        *pending = Some(Box::new(write));
-        self.attempt_write(name, &mut pending).await;
-    }
-
-    async fn attempt_write(&self, name: &'static str, pending: &mut Option<FileWrite>) {
-        let Some(write) = pending else { return };
-        let error = write().await.err();
-        if error.is_none() {
-            *pending = None;
-        }
-        self.note_save(Save::File(name), error.map(|error| error.to_string()));
-    }
-
-    async fn repeat_failed_writes(&self) {
-        let slots = self.saves.pending.lock().clone();
-        for (name, slot) in slots {
-            // If the lock is busy, a newer write is under way.
-            if let Ok(mut pending) = slot.try_lock() {
-                self.attempt_write(name, &mut pending).await;
-            }
-        }
-    }
-
     /// Records the result of a save: its error, or `None` after a success.
     pub fn note_save(&self, save: Save, error: Option<String>) {
         let mut failures = self.saves.failures.lock();
@@ -161,12 +113,10 @@ impl Node {
         answers.into_iter().filter_map(failure).collect()
     }
 
-    /// Makes a trial write, records its result, and repeats the writes that have failed. This hangs
-    /// if the system disk does.
+    /// Makes a trial write, and records its result. This hangs if the system disk does.
     pub async fn try_saving(&self) {
         let mut trial = self.host.try_write();
         while !self.await_trial(&mut trial).await {}
-        self.repeat_failed_writes().await;
     }
 
     /// Waits for a trial, and records its result or that it hangs. Returns whether it has ended.

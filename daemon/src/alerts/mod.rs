@@ -17,8 +17,8 @@ mod orders;
 mod peers;
 mod stories;
 
-use crate::lazy_file::LazyFile;
 use crate::settings::Settings;
+use crate::small_files::{Lazy, SmallFile};
 use book::AlertBook;
 use delivery::{Undelivered, deliver};
 use due::{Alert, Elsewhere};
@@ -77,7 +77,7 @@ struct Setback {
 pub(crate) struct Alerts {
     node: Arc<Node>,
     watch: watch::Receiver<ProblemWatch>,
-    file: LazyFile,
+    file: SmallFile<Lazy>,
     /// A book that a daemon could not read, and has set aside.
     damaged_file: Option<PathBuf>,
     book: Mutex<AlertBook>,
@@ -110,7 +110,7 @@ impl Alerts {
         cluster: [u8; 16],
         watch: watch::Receiver<ProblemWatch>,
     ) -> Arc<Alerts> {
-        let file = LazyFile::new(settings, cluster, FILE);
+        let file = SmallFile::lazy(settings, cluster, FILE);
         let mut book = AlertBook::default();
         for stored in file.load() {
             book.merge(stored);

@@ -4,12 +4,11 @@
 //! The record is in the state directory, in `disks.json`. The settings belong to the administrator,
 //! and other programs may write them.
 
-use cluster::BoxFuture;
+use crate::small_files::SmallFiles;
 use cluster::config::Config;
 use mirror::format::halves::{BackLabel, FrontId, Half};
 use mirror::format::{DISK_BLOCKS_MIN, OpenError, read_label};
 use mirror::{BlockDevice, FileDevice, Ssd, config_copy};
-use node::Node;
 use node::failure::{Context, Outcome};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -50,17 +49,17 @@ impl Labels {
     /// Stores the record in the state directory.
     pub fn save(&self, state_dir: &Path) -> Outcome<()> {
         let path = state_dir.join(FILE);
-        self.write(&path)
-            .context(|| format!("cannot write {}", path.display()))
+        let write = || linux::files::replace(&path, &self.to_json()?, 0o600);
+        write().context(|| format!("cannot write {}", path.display()))
     }
 
-    fn write(&self, file: &Path) -> io::Result<()> {
+    fn to_json(&self) -> io::Result<Vec<u8>> {
         let text: BTreeMap<&PathBuf, String> = self
             .0
             .iter()
             .map(|(path, uuid)| (path, cluster::ids::hex(uuid)))
             .collect();
-        linux::files::replace(file, &serde_json::to_vec_pretty(&text)?, 0o600)
+        Ok(serde_json::to_vec_pretty(&text)?)
     }
 
     /// The identity of the disk that was last at a path.
@@ -85,7 +84,6 @@ impl Labels {
 }
 
 /// The labels that the daemon has found at its start, and could not record.
-#[derive(Clone)]
 pub(crate) struct UnsavedLabels {
     /// The record at that time.
     pub recorded: Labels,
@@ -93,20 +91,17 @@ pub(crate) struct UnsavedLabels {
 }
 
 impl UnsavedLabels {
-    /// Lets the node report the failure, and repeat the write until it succeeds.
-    pub(crate) async fn keep_trying(self, node: Arc<Node>, state_dir: PathBuf) {
-        let write = move || -> BoxFuture<'static, io::Result<()>> {
-            let unsaved = self.clone();
-            let state_dir = state_dir.clone();
-            let writing = tokio::task::spawn_blocking(move || unsaved.save(&state_dir));
-            Box::pin(async { writing.await? })
-        };
-        node.save_file_with(FILE, write).await;
+    /// Lets the store report the failure, and repeat the write until it succeeds.
+    pub(crate) async fn keep_trying(self, files: Arc<SmallFiles>, state_dir: PathBuf) {
+        let saving = files.save_with(FILE, move |file| {
+            let _recording = RECORDING.lock();
+            file.write(&self.merged(&state_dir).to_json()?)
+        });
+        saving.await;
     }
 
     /// Keeps the entries that a command has changed since the start.
-    fn save(&self, state_dir: &Path) -> io::Result<()> {
-        let _recording = RECORDING.lock();
+    fn merged(&self, state_dir: &Path) -> Labels {
         let mut labels = Labels::load(state_dir);
         for (path, uuid) in &self.found.0 {
             let current = labels.of(path);
@@ -114,7 +109,7 @@ impl UnsavedLabels {
                 labels.set(path, *uuid);
             }
         }
-        labels.write(&state_dir.join(FILE))
+        labels
     }
 }
 

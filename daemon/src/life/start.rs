@@ -26,6 +26,7 @@ use crate::process::{Process, daemon_of, is_started_by_systemd, pid_files};
 use crate::programs::Viewers;
 use crate::quotas::Quotas;
 use crate::settings::Settings;
+use crate::small_files::SmallFiles;
 use crate::{crashes, hooks, monitor, system_disk, units, warnings};
 use cluster::Cluster;
 use cluster::shell::tally;
@@ -122,7 +123,7 @@ pub(super) async fn start(
     let running = join_cluster(state, &settings, listen, &opened).await?;
     tokio::spawn(log::follow_names(running.cluster.view()));
     let ssds = opened.ssds.clone();
-    let node = start_node(
+    let (node, files) = start_node(
         config,
         &settings,
         commit,
@@ -134,10 +135,16 @@ pub(super) async fn start(
     .await?;
 
     node.spawn(note_file.keep(running.cluster.clone()));
-    keep_up(&node, &settings, &running, ssds.clone());
+    keep_up(&node, &settings, &running, ssds.clone(), files.clone());
     let cluster = running.identity.cluster;
     tokio::task::block_in_place(|| crashes::follow(&node, &settings, cluster, has_crashed));
-    let mounts = Mounts::new(node.clone(), &settings, &running.identity, fd_keepers);
+    let mounts = Mounts::new(
+        node.clone(),
+        &settings,
+        &running.identity,
+        fd_keepers,
+        files,
+    );
     let machine = machine(&node, &mounts, &settings, listen.ip(), sockets);
     let commands = commands(&node, mounts, config, &settings, &running, machine, ssds);
     run_hooks(&commands, &running);
@@ -327,7 +334,7 @@ async fn join_cluster(
     Ok(Arc::new(running))
 }
 
-/// Starts the node, and tells it what the start has found.
+/// Starts the node with the store of its small files, and tells it what the start has found.
 async fn start_node(
     config: &Path,
     settings: &Settings,
@@ -336,7 +343,7 @@ async fn start_node(
     opened: Opened,
     inherited: (SavedLocks, Vec<ObjectId>),
     left: &Left,
-) -> Outcome<Arc<Node>> {
+) -> Outcome<(Arc<Node>, Arc<SmallFiles>)> {
     let cluster = Arc::downgrade(&running.cluster);
     let deciders = Arc::new(move || {
         cluster
@@ -350,13 +357,14 @@ async fn start_node(
     let unreadable = || "cannot read what the previous daemon has left".to_owned();
     let boot_dir = state_files.this_boot().context(unreadable)?;
     let boot_id = linux::boot_id().context(unreadable)?;
+    let files = SmallFiles::new(settings);
     let node = Node::start(Parts {
         cluster: running.cluster.clone(),
         deciders,
         devices: opened.devices,
         host: Arc::new(Machine {
             state_dir: settings.state_dir.clone(),
-            spare_dir: settings.spare_dir(),
+            files: files.clone(),
             boot_dir,
             boot_id,
             commit,
@@ -371,6 +379,7 @@ async fn start_node(
     })
     .await?;
 
+    files.report_to(&node);
     let _ = node.name.set(running.identity.name.clone());
     let losses = Held::all_losses(&left.held, &left.handed, &state_files).context(unreadable)?;
     loss_notes::hand_to(&node, settings, &running.identity.name, losses).await;
@@ -380,7 +389,7 @@ async fn start_node(
     crate::disks::late::open_in_background(opened.late, &node, settings, &opened.ssds);
 
     if let Some(labels) = opened.unsaved_labels {
-        node.spawn(labels.keep_trying(node.clone(), settings.state_dir.clone()));
+        node.spawn(labels.keep_trying(files.clone(), settings.state_dir.clone()));
     }
 
     for text in opened.moved {
@@ -393,11 +402,17 @@ async fn start_node(
     {
         node.events().add(Kind::Daemon, true, text);
     }
-    Ok(node)
+    Ok((node, files))
 }
 
 /// Starts the node's tasks in the background.
-fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running, ssds: Arc<Ssds>) {
+fn keep_up(
+    node: &Arc<Node>,
+    settings: &Settings,
+    running: &Running,
+    ssds: Arc<Ssds>,
+    files: Arc<SmallFiles>,
+) {
     node.keep_up(Upkeep {
         scrub_days: settings.scrub_days,
         collect_after: Duration::from_secs(settings.gc_after_s.into()),
@@ -417,6 +432,7 @@ fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running, ssds: Arc<S
     node.spawn(system_disk::follow(
         Arc::downgrade(node),
         settings.state_dir.clone(),
+        files,
     ));
     let mount_points = crate::mounts::mount_points::MountPoints::of(&settings.state_dir);
     node.spawn(mount_points.follow_fstab(Arc::downgrade(node)));
@@ -566,7 +582,6 @@ fn restore(
             resuming,
             mounts.replace_fd_keepers(),
             mounts.follow_binds(),
-            mounts.keep_record(),
             mounts.watch_unmounts()
         )
     });

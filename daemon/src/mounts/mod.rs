@@ -35,6 +35,7 @@ pub use source::Source;
 
 use crate::process::Process;
 use crate::settings::{LOCKS_PER_USER, Settings};
+use crate::small_files::{SmallFile, SmallFiles};
 use crate::volumes::Driver;
 use cluster::{FsId, VecMap};
 use consensus::shell::identity::Identity;
@@ -62,8 +63,7 @@ pub struct Mounts {
     file: PathBuf,
     /// A copy of `file` that does not depend on the system disk.
     spare_file: PathBuf,
-    /// Whether the last write of these files has failed. Held while the daemon writes them.
-    is_unrecorded: Mutex<bool>,
+    small_files: Arc<SmallFiles>,
     /// Held while the daemon cleans up after unmounts.
     following: Mutex<()>,
     state: Mutex<State>,
@@ -112,12 +112,18 @@ impl State {
 
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
-    pub fn new(
+    pub(crate) fn new(
         node: Arc<Node>,
         settings: &Settings,
         identity: &Identity,
         fd_keepers: FdKeepers,
+        small_files: Arc<SmallFiles>,
     ) -> Arc<Mounts> {
+        let file = record::file(&settings.state_dir);
+        let spare_file = record::spare_file(&settings.spare_dir(), identity);
+        let record = SmallFile::with_copy(file.clone(), spare_file.clone());
+        small_files.add(node::Save::Mounts, record);
+
         let blocklist = Arc::new(MountBlocklist::default());
         node.set_blocklist(Arc::<MountBlocklist>::downgrade(&blocklist));
         node.spawn(blocklist.clone().follow());
@@ -128,9 +134,9 @@ impl Mounts {
             locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
             supervisors: services::shell::Supervisors::beside(&settings.control),
             driver: Driver::of(settings),
-            file: record::file(&settings.state_dir),
-            spare_file: record::spare_file(&settings.spare_dir(), identity),
-            is_unrecorded: Mutex::new(false),
+            file,
+            spare_file,
+            small_files,
             following: Mutex::new(()),
             state: Mutex::default(),
             holds: Arc::default(),

@@ -9,7 +9,6 @@
 
 use super::serve::further::Further;
 use super::{Mounts, Source, table};
-use crate::host::vital_file::write_spare;
 use consensus::shell::identity::Identity;
 use linux::Device;
 use linux::look::is_shortage;
@@ -21,10 +20,9 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::task::block_in_place;
 use tokio::time::sleep;
 
-/// The pause before the daemon tries again to read or write the record.
+/// The pause before the daemon tries again to read the record.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Stands for the device number of a mount in another namespace. The next daemon does not restore
@@ -253,26 +251,13 @@ impl Mounts {
         }
     }
 
-    /// Repeats each write of the record that has failed. Never returns.
-    pub(crate) async fn keep_record(&self) {
-        loop {
-            sleep(RETRY).await;
-            // The lock is busy only while another write runs.
-            let is_unrecorded = self.is_unrecorded.try_lock().is_some_and(|is| *is);
-            if is_unrecorded {
-                self.remember();
-            }
-        }
-    }
-
-    /// Writes the record. If the system disk hangs, only the calling task waits, and the runtime
-    /// keeps serving.
+    /// Writes the record. If the system disk hangs, only the calling task waits.
     pub(super) fn remember(&self) {
-        block_in_place(|| self.write_record());
+        self.small_files
+            .save_blocking(Save::Mounts, || self.record_text());
     }
 
-    fn write_record(&self) {
-        let mut is_unrecorded = self.is_unrecorded.lock();
+    fn record_text(&self) -> Vec<u8> {
         let record = {
             let state = self.state.lock();
             let served = state.live.values().map(|(mounted, _)| mounted);
@@ -284,15 +269,7 @@ impl Mounts {
                 further: state.further.clone(),
             }
         };
-        let text = serde_json::to_vec_pretty(&record).unwrap_or_default();
-
-        if let Err(error) = write_spare(&self.spare_file, &text) {
-            tracing::debug!("cannot write {}: {error}", self.spare_file.display());
-        }
-        let error = linux::files::replace(&self.file, &text, 0o600).err();
-        *is_unrecorded = error.is_some();
-        self.node
-            .note_save(Save::Mounts, error.map(|error| error.to_string()));
+        serde_json::to_vec_pretty(&record).unwrap_or_default()
     }
 }
 

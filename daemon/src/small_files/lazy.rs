@@ -1,14 +1,13 @@
-//! Keeps a JSON file of the state directory for which nothing may wait, such as the history.
+//! The policy of a JSON file for which nothing may wait, such as the history.
 //!
-//! Each change first goes to a copy in the spare directory. That usually lies in memory, and serves
-//! the next daemon until the machine restarts. The file itself follows at an interval.
+//! Each change first goes to the copy. The file itself follows at an interval.
 //!
 //! Invariants:
 //! - No write wakes a data disk, except the last one of a daemon that stops.
 //! - A place that hangs or fails holds up neither the other place nor a caller.
 //! - The contents of another cluster never load.
 
-use crate::host::vital_file::write_spare;
+use super::{Place, SmallFile, replace_or_create};
 use crate::settings::Settings;
 use crate::system_disk;
 use linux::look::{patiently, proves_absence};
@@ -17,10 +16,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// The shortest interval between two writes of the copy.
@@ -37,45 +35,28 @@ struct Stamped<T> {
     contents: T,
 }
 
-/// The file itself, or its copy.
-struct Place {
-    path: PathBuf,
-    /// Two writes at once would share one draft.
-    turn: Arc<Mutex<()>>,
+/// A task writes the changes in the background.
+pub(crate) struct Lazy {
+    cluster: [u8; 16],
+    changed: watch::Sender<()>,
     /// No write may bring the file back.
     is_erased: AtomicBool,
-    failure: parking_lot::Mutex<Option<String>>,
-}
-
-/// A file with its copy.
-pub(crate) struct LazyFile {
-    cluster: [u8; 16],
-    durable: Place,
-    copy: Place,
-    changed: watch::Sender<()>,
 }
 
 impl Place {
-    fn new(path: PathBuf) -> Place {
-        Place {
-            path,
-            turn: Arc::default(),
-            is_erased: AtomicBool::new(false),
-            failure: parking_lot::Mutex::default(),
-        }
-    }
-
     /// Returns whether the write has succeeded. It logs only the first of several failures.
-    async fn write(&self, stamped: Stamped<impl Serialize + Send + 'static>) -> bool {
+    async fn write(&self, policy: &Lazy, contents: impl Serialize + Send + 'static) -> bool {
         let turn = self.turn.clone().lock_owned().await;
-        if self.is_erased.load(Ordering::SeqCst) {
+        if policy.is_erased.load(Ordering::SeqCst) {
             return true;
         }
 
         let path = self.path.clone();
+        let cluster = policy.cluster;
+        let stamped = Stamped { cluster, contents };
         let write = move || {
             let _turn = turn;
-            write_spare(&path, &serde_json::to_vec(&stamped)?)
+            replace_or_create(&path, &serde_json::to_vec(&stamped)?)
         };
         let written = tokio::task::spawn_blocking(write).await;
         let error = written.unwrap_or_else(|error| Err(error.into())).err();
@@ -90,7 +71,6 @@ impl Place {
 
     /// Removes the file, with its draft and a damaged predecessor.
     async fn erase(&self) -> io::Result<()> {
-        self.is_erased.store(true, Ordering::SeqCst);
         let turn = self.turn.clone().lock_owned().await;
         let draft = self.path.with_extension("json.new");
         let paths = [self.path.clone(), draft, aside_of(&self.path)];
@@ -127,23 +107,36 @@ fn aside_of(path: &Path) -> PathBuf {
     path.with_extension("damaged")
 }
 
-impl LazyFile {
-    pub(crate) fn new(settings: &Settings, cluster: [u8; 16], name: &str) -> LazyFile {
-        LazyFile {
-            cluster,
-            durable: Place::new(settings.state_dir.join(name)),
-            copy: Place::new(settings.spare_dir().join(name)),
-            changed: watch::Sender::new(()),
+impl SmallFile<Lazy> {
+    pub(crate) fn lazy(settings: &Settings, cluster: [u8; 16], name: &str) -> Self {
+        Self::lazy_in(&settings.state_dir, &settings.spare_dir(), cluster, name)
+    }
+
+    fn lazy_in(state_dir: &Path, spare_dir: &Path, cluster: [u8; 16], name: &str) -> Self {
+        SmallFile {
+            durable: Place::new(state_dir.join(name)),
+            copy: Some(Place::new(spare_dir.join(name))),
+            policy: Lazy {
+                cluster,
+                changed: watch::Sender::new(()),
+                is_erased: AtomicBool::new(false),
+            },
         }
+    }
+
+    fn copy(&self) -> &Place {
+        self.copy.as_ref().expect("a lazy file has a copy")
     }
 
     /// The contents of the file, and then those of its copy. Either may be missing or newer. This
     /// blocks.
     pub(crate) fn load<T: DeserializeOwned>(&self) -> Vec<T> {
         let mut found = Vec::new();
-        for Place { path, .. } in [&self.durable, &self.copy] {
+        for Place { path, .. } in [&self.durable, self.copy()] {
             match read::<T>(path) {
-                Ok(stamped) if stamped.cluster == self.cluster => found.push(stamped.contents),
+                Ok(stamped) if stamped.cluster == self.policy.cluster => {
+                    found.push(stamped.contents)
+                }
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
@@ -169,7 +162,7 @@ impl LazyFile {
 
     /// Asks for a write.
     pub(crate) fn mark_changed(&self) {
-        self.changed.send_replace(());
+        self.policy.changed.send_replace(());
     }
 
     /// Why the last write to the state directory has failed.
@@ -186,7 +179,7 @@ impl LazyFile {
     ) {
         tokio::join!(
             self.keep_place(&self.durable, node, every, &contents),
-            self.keep_place(&self.copy, node, COPY_EVERY, &contents),
+            self.keep_place(self.copy(), node, COPY_EVERY, &contents),
         );
     }
 
@@ -197,17 +190,17 @@ impl LazyFile {
         every: Duration,
         contents: &impl Fn() -> T,
     ) {
-        let mut changed = self.changed.subscribe();
+        let mut changed = self.policy.changed.subscribe();
         // The previous daemon may have written its last changes to the copy only.
         changed.mark_changed();
         // The directory of the copy may not exist yet, but it lies beside the control socket.
-        let is_copy = place.path == self.copy.path;
+        let is_copy = place.path == self.copy().path;
         let dir = place.path.ancestors().nth(1 + usize::from(is_copy));
         let dir = dir.unwrap_or(&place.path);
 
         while changed.changed().await.is_ok() {
             while system_disk::would_wake_a_disk(node, dir).await
-                || !place.write(self.stamp(contents())).await
+                || !place.write(&self.policy, contents()).await
             {
                 sleep(RETRY).await;
             }
@@ -221,7 +214,7 @@ impl LazyFile {
         contents: impl Serialize + Send + 'static,
         limit: Duration,
     ) -> Result<(), String> {
-        if timeout(limit, self.durable.write(self.stamp(contents)))
+        if timeout(limit, self.durable.write(&self.policy, contents))
             .await
             .is_err()
         {
@@ -240,19 +233,13 @@ impl LazyFile {
 
     /// Removes the file and its copy for good, because they have secrets.
     pub(crate) async fn erase(&self) {
-        for place in [&self.copy, &self.durable] {
+        self.policy.is_erased.store(true, Ordering::SeqCst);
+        for place in [self.copy(), &self.durable] {
             let erased = timeout(CLOSE_TIME_MAX, place.erase()).await;
             if let Err(error) = erased.unwrap_or_else(|late| Err(late.into())) {
                 let path = place.path.display();
                 tracing::warn!("cannot remove {path}: {error}; it has secrets, so remove it");
             }
-        }
-    }
-
-    fn stamp<T>(&self, contents: T) -> Stamped<T> {
-        Stamped {
-            cluster: self.cluster,
-            contents,
         }
     }
 }
@@ -261,13 +248,8 @@ impl LazyFile {
 mod tests {
     use super::*;
 
-    fn file_in(dir: &Path, cluster: u8) -> LazyFile {
-        LazyFile {
-            cluster: [cluster; 16],
-            durable: Place::new(dir.join("list.json")),
-            copy: Place::new(dir.join("spare/list.json")),
-            changed: watch::Sender::new(()),
-        }
+    fn file_in(dir: &Path, cluster: u8) -> SmallFile<Lazy> {
+        SmallFile::lazy_in(dir, &dir.join("spare"), [cluster; 16], "list.json")
     }
 
     #[tokio::test]
@@ -275,7 +257,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = file_in(dir.path(), 1);
         file.close(7).await;
-        file.copy.write(file.stamp(8)).await;
+        file.copy().write(&file.policy, 8).await;
         assert_eq!(file.load::<u8>(), [7, 8]);
         assert!(file_in(dir.path(), 2).load::<u8>().is_empty());
 

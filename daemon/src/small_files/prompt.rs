@@ -1,90 +1,109 @@
-//! Keeps a JSON file of the state directory that must not get lost with a sick system disk.
+//! The policy of a file whose writer waits.
 //!
-//! The file has a *twin* beside it, and both keep their space allocated. A write overwrites the
-//! twin, and then swaps the two names. So it needs neither a new inode nor a new block. Until a
-//! write has succeeded, a *copy* beside the control socket has the newest contents. That directory
-//! usually lies in memory.
-//!
-//! Invariant: after a crash, the file has its old contents or its new ones.
-//!
-//! Excludes: two callers that write the same file at once.
+//! A *vital* file must not get lost with a sick system disk. It has a *twin* beside it, and both
+//! keep their space allocated. A write overwrites the twin, and then swaps the two names. So it
+//! needs neither a new inode nor a new block. Its copy exists only until a write has succeeded.
 
+use super::{Place, SmallFile, replace_or_create};
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The space that the file and its twin each keep.
+/// The space that a vital file and its twin each keep.
 const RESERVE_BYTES: u64 = 2 << 20;
 
-/// The paths of such a file.
-pub(crate) struct VitalFile {
-    path: PathBuf,
-    twin: PathBuf,
-    copy: PathBuf,
+/// Each change goes to the system disk at once.
+pub(crate) struct Prompt {
+    twin: Option<PathBuf>,
 }
 
-impl VitalFile {
-    pub(crate) fn new(state_dir: &Path, spare_dir: &Path, name: &str) -> VitalFile {
-        VitalFile {
-            path: state_dir.join(name),
-            twin: state_dir.join(format!("{name}.twin")),
-            copy: spare_dir.join(name),
+impl SmallFile<Prompt> {
+    pub(super) fn plain(path: PathBuf) -> Self {
+        SmallFile {
+            durable: Place::new(path),
+            copy: None,
+            policy: Prompt { twin: None },
         }
     }
 
-    /// Returns the newest contents. They may end with blanks.
+    /// The copy stays after a write, so it can also stand in for a file that is damaged later.
+    pub(crate) fn with_copy(path: PathBuf, copy: PathBuf) -> Self {
+        SmallFile {
+            copy: Some(Place::new(copy)),
+            ..SmallFile::plain(path)
+        }
+    }
+
+    /// A JSON file that takes a write even on a full disk.
+    pub(crate) fn vital(state_dir: &Path, spare_dir: &Path, name: &str) -> Self {
+        let twin = Some(state_dir.join(format!("{name}.twin")));
+        SmallFile {
+            policy: Prompt { twin },
+            ..SmallFile::with_copy(state_dir.join(name), spare_dir.join(name))
+        }
+    }
+
+    /// Returns the newest contents. Those of a vital file may end with blanks.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
-        match fs::read(&self.copy) {
-            Err(error) if error.kind() == ErrorKind::NotFound => fs::read(&self.path),
-            copy => copy,
+        match self.copy.as_ref().map(|copy| fs::read(&copy.path)) {
+            Some(Err(error)) if error.kind() == ErrorKind::NotFound => fs::read(&self.durable.path),
+            Some(read) => read,
+            None => fs::read(&self.durable.path),
         }
     }
 
-    /// Replaces the contents durably.
-    pub(crate) fn write(&self, json: &[u8]) -> io::Result<()> {
+    /// Replaces the contents durably. No other write of the file may run meanwhile.
+    pub(crate) fn write(&self, contents: &[u8]) -> io::Result<()> {
         // The copy comes first, because the system disk may hang.
-        if let Err(error) = write_spare(&self.copy, json) {
-            tracing::debug!("cannot write {}: {error}", self.copy.display());
+        if let Some(Place { path, .. }) = &self.copy
+            && let Err(error) = replace_or_create(path, contents)
+        {
+            tracing::debug!("cannot write {}: {error}", path.display());
         }
 
+        match &self.policy.twin {
+            Some(twin) => self.write_through(twin, contents),
+            None => linux::files::replace(&self.durable.path, contents, 0o600),
+        }
+    }
+
+    fn write_through(&self, twin: &Path, json: &[u8]) -> io::Result<()> {
+        let path = &self.durable.path;
         // An earlier write may have failed before its swap was durable.
-        linux::files::sync_parent(&self.path)?;
-        overwrite(&self.twin, json)?;
-        self.swap()?;
-        linux::files::sync_parent(&self.path)?;
-        remove(&self.copy)?;
+        linux::files::sync_parent(path)?;
+        overwrite(twin, json)?;
+        swap(twin, path)?;
+        linux::files::sync_parent(path)?;
+        self.remove_copy()?;
 
         // The first write has used the twin up. If there is no space now, the next one tries again.
-        if let Err(error) = open_reserved(&self.twin) {
-            tracing::debug!("cannot create {}: {error}", self.twin.display());
+        if let Err(error) = open_reserved(twin) {
+            tracing::debug!("cannot create {}: {error}", twin.display());
         }
         Ok(())
     }
 
     /// Moves the file into another directory, and removes its twin and its copy.
     pub(crate) fn move_to(&self, path: &Path) -> io::Result<()> {
-        let moved = fs::rename(&self.path, path);
-        remove(&self.twin).and(remove(&self.copy)).and(moved)
+        let moved = fs::rename(&self.durable.path, path);
+        let removed = self.policy.twin.as_deref().map_or(Ok(()), remove);
+        removed.and(self.remove_copy()).and(moved)
     }
 
-    fn swap(&self) -> io::Result<()> {
-        match renameat_with(CWD, &self.twin, CWD, &self.path, RenameFlags::EXCHANGE) {
-            // There is no file yet, or its file system cannot swap names.
-            Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => fs::rename(&self.twin, &self.path),
-            swapped => Ok(swapped?),
-        }
+    fn remove_copy(&self) -> io::Result<()> {
+        self.copy.as_ref().map_or(Ok(()), |copy| remove(&copy.path))
     }
 }
 
-/// Replaces a file in the spare directory, and creates that if necessary.
-pub(crate) fn write_spare(path: &Path, contents: &[u8]) -> io::Result<()> {
-    if let Some(dir) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+fn swap(twin: &Path, path: &Path) -> io::Result<()> {
+    match renameat_with(CWD, twin, CWD, path, RenameFlags::EXCHANGE) {
+        // There is no file yet, or its file system cannot swap names.
+        Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => fs::rename(twin, path),
+        swapped => Ok(swapped?),
     }
-    linux::files::replace(path, contents, 0o600)
 }
 
 fn open_reserved(path: &Path) -> io::Result<File> {
@@ -120,8 +139,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::MetadataExt;
 
-    fn file_in(dir: &Path) -> VitalFile {
-        VitalFile::new(dir, &dir.join("spare"), "record.json")
+    fn file_in(dir: &Path) -> SmallFile<Prompt> {
+        SmallFile::vital(dir, &dir.join("spare"), "record.json")
     }
 
     #[test]
@@ -129,7 +148,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = file_in(dir.path());
         let inodes = || {
-            let both = [&file.path, &file.twin].map(|path| path.metadata().unwrap());
+            let both = ["record.json", "record.json.twin"]
+                .map(|name| dir.path().join(name).metadata().unwrap());
             assert!(both.iter().all(|one| one.blocks() * 512 >= RESERVE_BYTES));
             BTreeSet::from(both.map(|one| one.ino()))
         };
@@ -147,13 +167,14 @@ mod tests {
     fn a_failed_write_stays_readable() {
         let dir = tempfile::tempdir().unwrap();
         let file = file_in(dir.path());
-        fs::create_dir(&file.twin).unwrap();
+        let twin = dir.path().join("record.json.twin");
+        fs::create_dir(&twin).unwrap();
         assert!(file.write(b"[1]").is_err());
         assert_eq!(file.read().unwrap(), b"[1]");
 
-        fs::remove_dir(&file.twin).unwrap();
+        fs::remove_dir(&twin).unwrap();
         file.write(b"[2]").unwrap();
         assert_eq!(file.read().unwrap(), b"[2]");
-        assert!(!file.copy.exists());
+        assert!(!dir.path().join("spare/record.json").exists());
     }
 }

@@ -324,6 +324,6 @@ impl Node {
         }
 
         let json = serde_json::to_vec(&readings).expect("JSON encodes the readings of timers");
-        self.save_file(FILE, json).await;
+        self.host.save(FILE, json).await;
     }
 }

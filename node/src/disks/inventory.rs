@@ -98,7 +98,7 @@ impl Node {
         let inventory = self.inventory.lock().clone();
         if inventory != *saved {
             let json = serde_json::to_vec(&inventory).expect("JSON encodes an inventory");
-            self.save_file(FILE, json).await;
+            self.host.save(FILE, json).await;
             *saved = inventory;
         }
     }

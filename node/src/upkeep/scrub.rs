@@ -122,7 +122,7 @@ impl Node {
 
 async fn save(node: &Node, seconds: u64) {
     let line = format!("{seconds}\n");
-    node.save_file(FILE, line.into_bytes()).await;
+    node.host.save(FILE, line.into_bytes()).await;
 }
 
 /// Scrubs this node's disks every few days, until the node stops.

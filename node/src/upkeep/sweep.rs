@@ -194,7 +194,7 @@ async fn advance(node: &Node, name: &str, sweep: &mut Sweep, from: Option<BlockN
 
 async fn save(node: &Node, sweeps: &VecMap<FsId, Sweep>) {
     let json = serde_json::to_vec(sweeps).expect("JSON encodes the numbers of a sweep");
-    node.save_file(FILE, json).await;
+    node.host.save(FILE, json).await;
 }
 
 /// Sweeps until the node stops. It works only after no node has come or gone for `quiet`.

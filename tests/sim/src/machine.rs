@@ -55,7 +55,16 @@ impl node::Host for SimHost {
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
+    fn save(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, ()> {
+        self.files.lock().insert(file.into(), bytes);
+        Box::pin(std::future::ready(()))
+    }
+
+    fn write_vital(
+        &self,
+        file: &'static str,
+        bytes: Vec<u8>,
+    ) -> BoxFuture<'static, io::Result<()>> {
         self.files.lock().insert(file.into(), bytes);
         Box::pin(std::future::ready(Ok(())))
     }

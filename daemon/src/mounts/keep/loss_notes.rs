@@ -5,10 +5,10 @@
 //! A daemon that cannot write the record before it stops leaves notes beside its socket.
 
 use super::fd_keeper::MountFds;
-use crate::host::vital_file::VitalFile;
 use crate::host::wall_ns;
 use crate::mounts::Remembered;
 use crate::settings::Settings;
+use crate::small_files::{Prompt, SmallFile};
 use fuse::MountState;
 use linux::look::{self, patiently};
 use node::report::losses::{Cause, Loss, LostFile, Record};
@@ -160,8 +160,8 @@ fn read_notes(settings: &Settings) -> Vec<(PathBuf, Note)> {
 }
 
 /// The file with a node's record of losses.
-pub(crate) fn record_file(settings: &Settings) -> VitalFile {
-    VitalFile::new(&settings.state_dir, &settings.spare_dir(), RECORD_FILE)
+pub(crate) fn record_file(settings: &Settings) -> SmallFile<Prompt> {
+    SmallFile::vital(&settings.state_dir, &settings.spare_dir(), RECORD_FILE)
 }
 
 /// The losses of a node that are not acknowledged, as its state directory has them.

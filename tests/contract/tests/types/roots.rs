@@ -159,7 +159,7 @@ pub(crate) const TEXT: &[&str] = &[
     "services::machine::Survey",
     "services::machine::Trial",
     // Files of a daemon.
-    "daemon::lazy_file::Stamped<daemon::charts::Samples>",
+    "daemon::small_files::lazy::Stamped<daemon::charts::Samples>",
     "daemon::crashes::CrashSeries",
     "daemon::mounts::keep::loss_notes::Note",
     "node::report::problem::watch::LastingProblem",
