@@ -448,7 +448,7 @@ async fn every_damaged_byte_stops_a_stream() {
         .try_stream((None, &f.snap()), &Scope::default(), 0)
         .await
         .unwrap();
-    assert_eq!(steps(&stream).unwrap().len(), 4);
+    assert_eq!(steps(&stream).unwrap().len(), 5);
 
     for at in 0..stream.len() {
         let mut damaged = stream.clone();

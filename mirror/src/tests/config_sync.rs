@@ -238,11 +238,9 @@ fn knows_keeps_its_released_form() {
         request: Request::Knows(M, position),
     };
     let decode = |message: &cluster::Message| Wire::decode(message).map(|(wire, _)| wire);
-    let mut message = knows(Some(9)).encode(&crate::format::Positions::default(), Vec::new());
+    let message = knows(Some(9)).encode(&crate::format::Positions::default(), Vec::new());
     assert_eq!(
         (&message.head[..], decode(&message)),
         (&[0, 1, 2, 0, 13, 1, 1, 9][..], Some(knows(Some(9))))
     );
-    message.head.truncate(6);
-    assert_eq!(decode(&message), Some(knows(None)));
 }

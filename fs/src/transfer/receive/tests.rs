@@ -355,7 +355,10 @@ async fn a_target_refuses_streams_that_misfit() {
 
     let next = stream(Some(&a), &b).await;
     refuses(next[..next.len() - 1].to_vec(), "cut off");
-    refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
+    refuses(
+        stream(Some(&a), &c).await,
+        "FS@s2 --from s1 --format 2 --resume 3",
+    );
     Target::open(&sandbox.copy(), NO_SYNC)
         .unwrap()
         .forget_stream()

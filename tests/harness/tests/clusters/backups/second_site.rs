@@ -99,7 +99,7 @@ pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
 seq 400000 >n1/big; for file in w x y z; do seq 130000 >n1/$file; done
 pulsar snapshot create dev b; pulsar send dev@b --from a >stream
 (trap '' XFSZ; ulimit -f 2048; refused 'No space' pulsar receive copy --force --in-place <stream)
-mount -o remount,size=30M copy; pulsar receive copy <stream
+mount -o remount,size=30M copy; refused 'skipped /big' pulsar receive copy <stream; cmp n1/z copy/z
 pulsar receive copy --state 2>&1 | grep 'lacks files'
 "#;
 
