@@ -119,7 +119,7 @@ impl SnapshotSpace {
                 )
             };
             for problem in about_space(status, &fs.name) {
-                problem.extend_action(&more);
+                problem.action += &more;
             }
         }
     }
@@ -168,7 +168,7 @@ pub(crate) fn add_forecasts(status: &mut Status, growth: impl Fn(&str) -> Option
         for note in &mut status.notes {
             if is_of_fs(note, ProblemCode::FsFilling) {
                 let free_bytes = fs.size_bytes.saturating_sub(fs.used_bytes.unwrap_or(0));
-                note.extend_what(&forecast(free_bytes, growth(&fs.name)));
+                note.what += &forecast(free_bytes, growth(&fs.name));
             }
         }
     }
@@ -212,7 +212,7 @@ fn full_quota(note: &Problem, fs: &str, account: &QuotaStatus) -> Problem {
     if let Some(volume) = account.path.as_deref().and_then(name_in) {
         let what = format!("volume {} is full", full_name(fs, volume));
         let mut member = note.member(what).of_item(volume);
-        member.set_action("remove files, or raise the size with 'pulsar volume resize'");
+        member.action = "remove files, or raise the size with 'pulsar volume resize'".into();
         return member;
     }
 

@@ -57,8 +57,8 @@ fn report(state: &State) -> TaskReport {
     };
     if state.has_older_copy {
         lines.push(format!(
-            "{}: a copy is stale, so the collector keeps the old versions of overwritten blocks \
-             until that copy has caught up",
+            "{}: a copy is stale, so garbage collection keeps the old versions of overwritten \
+             blocks until that copy has caught up",
             state.fs
         ));
     }
@@ -122,7 +122,7 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
 
 fn busy(name: &str) -> Failure {
     Failure::new(format!(
-        "the collector is already running on {name}; see 'pulsar gc status'"
+        "garbage collection is already running on {name}; see 'pulsar gc status'"
     ))
 }
 
@@ -204,7 +204,7 @@ impl Collector {
     pub(crate) async fn task_lock(fs: &FileSystem, id: FsId, name: &str) -> Outcome<TokenSet> {
         let task_lock = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
         match tokio::time::timeout(LOCK_TIME_MAX, fs.disk().acquire(&task_lock)).await {
-            Ok(tokens) => tokens.context(|| "cannot start the collector".into()),
+            Ok(tokens) => tokens.context(|| "cannot start garbage collection".into()),
             Err(_) => Err(busy(name)),
         }
     }
@@ -245,7 +245,9 @@ impl Collector {
             .await
             .inspect_err(|_| self.state.send_modify(|s| s.running = false));
         if tokens.is_err() && !node.is_in_majority() {
-            bail!("cannot start the collector: this node has no majority; see 'pulsar status'");
+            bail!(
+                "cannot start garbage collection: this node has no majority; see 'pulsar status'"
+            );
         }
 
         let tokens = tokens?;

@@ -314,7 +314,7 @@ impl Node {
         // A node that gives no answer now may have told of its stalls before.
         for node in others.iter().filter(|node| !peers.contains_key(node)) {
             if let Some(last) = self.stalls.heard(*node, self.steady_now()) {
-                add_stalls(&mut facts, &view.config, *node, last.stalls);
+                facts.stalls.extend(last.stalls);
             }
         }
 
@@ -414,23 +414,12 @@ impl Node {
     }
 }
 
-fn add_stalls(
-    facts: &mut Facts,
-    config: &cluster::Config,
-    node: NodeId,
-    stalls: Vec<status::Problem>,
-) {
-    for stall in stalls {
-        facts.stalls.push(stall.received_from(config, node));
-    }
-}
-
 /// Adds the facts of one node to those of the cluster.
 fn add_node(facts: &mut Facts, config: &cluster::Config, node: NodeId, known: NodeFacts) {
     facts.levels.insert(node, known.level);
     known.add_lost_blocks_to(&mut facts.unrecorded_blocks);
     facts.resync.extend(known.resync);
-    add_stalls(facts, config, node, known.progress.stalls);
+    facts.stalls.extend(known.progress.stalls);
     facts.dead_mounts.extend(known.dead_mounts);
     facts
         .save_failures

@@ -247,7 +247,7 @@ impl Node {
         let loss = self
             .losses
             .change(|record| record.add(self.cluster().local(), name, loss, key))?;
-        self.events().add(Kind::Lost, true, loss.sentence());
+        self.events().add(Kind::Lost, true, loss.what());
         Some(loss)
     }
 

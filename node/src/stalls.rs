@@ -259,9 +259,7 @@ impl Node {
             .is_some_and(|(_, before)| !before.stalls.is_empty());
 
         match progress.stalls.first() {
-            Some(first) if !was_stalled => {
-                self.events().add(Kind::Stall, true, first.what_sentence())
-            }
+            Some(first) if !was_stalled => self.events().add(Kind::Stall, true, first.what.clone()),
             None if was_stalled => {
                 self.events()
                     .add(Kind::Stall, false, "the work of this node advances again")

@@ -292,8 +292,8 @@ impl Config {
                 let name = self.filesystem(fs)?.name.clone();
                 if class.is_some() && self.limit_of(fs).is_none() {
                     return Err(refuse(format!(
-                        "{name} has reserved its space, so it can get no mirrors for its \
-                         structures; run 'pulsar fs set {name} limit=none' first"
+                        "{name} has reserved its space, so it can get no space for its \
+                         metadata; run 'pulsar fs set {name} limit=none' first"
                     )));
                 }
                 self.classes.choices.entry(fs).or_default().structures = class;

@@ -200,7 +200,7 @@ impl AlertBook {
     pub(super) fn record(&mut self, mut told: Told) {
         told.problem.hide_names();
         // No later alert needs the remedy, and a full book must fit into one message.
-        told.problem.set_action("");
+        told.problem.action = String::new();
         let key = told_key(&told.destination, &told.problem.id());
         revise(&mut self.told, key, told);
     }

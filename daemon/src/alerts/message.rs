@@ -222,7 +222,7 @@ fn shown(word: &Told, with_names: bool) -> Problem {
 
 fn what_of(word: &Told, with_names: bool) -> String {
     let problem = shown(word, with_names);
-    let mut what = problem.what_sentence().plain;
+    let mut what = problem.what.clone();
     // Only the subject has the owner of a quota.
     if let Some(owner) = problem.subject.item.as_ref()
         && problem.is(ProblemCode::QuotaFull)
@@ -259,7 +259,7 @@ fn paragraph(label: &str, story: &Story, with_names: bool) -> String {
     }
     lines.push(began);
     if !word.has_ended {
-        let action = shown(word, with_names).action_sentence().plain;
+        let action = shown(word, with_names).action;
         lines.push(format!("To do: {}", one_line(&action)));
     }
     lines.join("\n")

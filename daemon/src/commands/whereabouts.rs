@@ -23,7 +23,7 @@ pub fn report_own_address(node: &str, listen: SocketAddr, problems: &mut Vec<Pro
     ];
     for problem in problems.iter_mut() {
         if problem.is_any(&effects) {
-            problem.set_action("solve address_gone first");
+            problem.action = "solve address_gone first".into();
         }
     }
     let what = format!("node {node} listens on {ip}, but this machine does not have that address");
@@ -76,12 +76,11 @@ impl Commands {
         let search = format!("; this node has looked in vain {}", places.join(", "));
         for problem in &mut status.problems {
             if problem.is_any(&outside) {
-                problem.extend_what(&search);
+                problem.what += &search;
             }
             if problem.is(ProblemCode::CutOff) {
-                problem.extend_action(
-                    "; if they only have new addresses, run 'pulsar address NODE=NEW ...' instead",
-                );
+                problem.action +=
+                    "; if they only have new addresses, run 'pulsar address NODE=NEW ...' instead";
             }
         }
     }

@@ -98,7 +98,7 @@ impl ProblemChanges {
                     subject: problem.subject.clone(),
                     level: problem.level,
                 });
-                let began = entry(problem.what_sentence().plain, began);
+                let began = entry(problem.what.clone(), began);
                 differences.entry(problem.id()).or_insert(began);
             }
         }

@@ -31,8 +31,6 @@ const space = (used, all) => bar(used, all, `${size(used)} of ${size(all)}`, use
 const unbroken = (text) => text.replaceAll("-", "-\u2060");
 const sum = (items, key) => items.reduce((total, item) => total + item[key], 0);
 const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-// The daemon sends each sentence twice: as scripts search it, and in plain words.
-const plain = (item, key) => item[`plain_${key}`] ?? item[key];
 const withCommands = (text) => text.split(/\B'(.+?)'\B/).map((part, i) => (i % 2 ? element("code", part) : part));
 
 // Omits the columns that are empty in all rows.
@@ -74,7 +72,7 @@ function servicesAnswer(services) {
 function answers(status) {
   const card = (question, answer) => {
     const { level } = answer;
-    const [, word, reason] = capital(plain(answer, "text")).match(/^([^,:]*)(.*)$/s);
+    const [, word, reason] = capital(answer.text).match(/^([^,:]*)(.*)$/s);
     return element("div", [element("h2", question), state(level, word), reason], { className: `card ${level}` });
   };
   return [
@@ -101,12 +99,12 @@ function problems(status) {
   const names = new Set([...status.nodes, ...status.filesystems, ...status.services].map(({ name }) => name));
   const isName = (word) => names.has(word) || /^d\d+$/.test(word);
   const sentence = (text) => (isName(text.split(/[ ,:@']/)[0]) ? text : capital(text));
-  const steps = (problem) => plain(problem, "action").split("; ").map((step) => paragraph(withCommands(`${sentence(step)}.`)));
+  const steps = (problem) => problem.action.split("; ").map((step) => paragraph(withCommands(`${sentence(step)}.`)));
   const notes = status.notes.map((note) =>
-    element("div", [paragraph(`Note: ${plain(note, "what")}.`), ...steps(note)], { className: "unknown" }));
+    element("div", [paragraph(`Note: ${note.what}.`), ...steps(note)], { className: "unknown" }));
   if (!all.length) return [paragraph("Nothing. No node or disk needs your attention."), ...notes];
   return all.map((problem) =>
-    element("div", [paragraph(state(problem.level, sentence(plain(problem, "what")))), ...steps(problem)], { className: problem.level })).concat(notes);
+    element("div", [paragraph(state(problem.level, sentence(problem.what))), ...steps(problem)], { className: problem.level })).concat(notes);
 }
 
 function progress(status, tasks) {
@@ -176,7 +174,7 @@ function ssds(disks) {
 
 // One class alone would only repeat the total.
 function spaceByClass({ classes, disks, raw_bytes, raw_free_bytes }) {
-  const row = (name, count, used, all, heals) => [name, count, space(used, all), size(all - used), heals ? state(heals.level, plain(heals, "text")) : ""];
+  const row = (name, count, used, all, heals) => [name, count, space(used, all), size(all - used), heals ? state(heals.level, heals.text) : ""];
   const parts = classes.map((part) => row(part.class, part.disks, part.used_bytes, part.size_bytes, part.can_heal_node));
   const total = row("all", disks.length, raw_bytes - raw_free_bytes, raw_bytes);
   return table(["Class", "Disks", "Allocated", "Unallocated", "Could heal"], [...(parts.length > 1 ? parts : []), total]);
@@ -223,7 +221,7 @@ function serviceRow({ name, kind, node, seat, addresses, listen, partitions, mem
   const detail = reason || roster || (partitions ? space(sum(partitions, "bytes"), sum(partitions, "max_bytes")) : checkpoint);
   return [name, kind, serviceState(service), nodes, seat === name ? "" : seat, listen ?? addresses.join(" "), starts, detail];
 }
-const eventRow = (event) => [dim(utc(event.time_ms)), event.bad ? state("warning", plain(event, "text")) : plain(event, "text")];
+const eventRow = (event) => [dim(utc(event.time_ms)), event.bad ? state("warning", event.text) : event.text];
 
 const fullness = ({ used_bytes, limit_bytes, files, limit_files }) =>
   Math.max(limit_bytes ? used_bytes / limit_bytes : 0, limit_files ? files / limit_files : 0);

@@ -344,7 +344,7 @@ impl Commands {
         {
             bail!(
                 "this replica lacks {count} files, which 'pulsar replicate verify' there names. \
-                 Let a run bring them first, or give them up with 'pulsar replicate promote' here"
+                 Let a run bring them first, or discard them with 'pulsar replicate promote' here"
             );
         }
 

@@ -136,7 +136,7 @@ impl Sides<'_> {
                 "the other site has taken over since the last run, and this would undo its \
                  work.\n{both}\nTo bring that work here, run 'pulsar replicate demote {name}' \
                  here, and then 'pulsar replicate promote' and 'pulsar replicate reverse' there. \
-                 To give it up, add --discard"
+                 To discard it, add --discard"
             );
         }
 

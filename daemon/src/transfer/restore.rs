@@ -117,7 +117,7 @@ impl Opened {
             let free = human(free * BLOCK);
             let name = &self.name;
             let save = if order.saves {
-                "Add --no-save, which gives up the present. Or restore"
+                "Add --no-save, which does not save the present state. Or restore"
             } else {
                 "Restore"
             };

@@ -220,7 +220,7 @@ impl Pair<'_> {
             Some(_) => Err(
                 "it is read-only now, but its last changes have not arrived here; run 'pulsar \
                      replicate run' there, and repeat this command. 'pulsar replicate promote' \
-                     here would give them up"
+                     here would discard them"
                     .into(),
             ),
             _ => Ok(()),

@@ -60,7 +60,7 @@ const COPY_BYTES: u64 = 8 << 10;
 const SAVE_EVERY: Duration = Duration::from_secs(5);
 
 /// The remedy for a copy on which no stream of changes fits.
-const MENDS: &str = "'pulsar replicate verify --repair' mends it";
+const FIXES: &str = "'pulsar replicate verify --repair' fixes it";
 
 /// The snapshots and streams that a target has received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -548,13 +548,13 @@ impl<'a> Target<'a> {
         let text = match (self.state.base(), &subject.from) {
             _ if self.state.is_torn && self.state.compared.is_none() => {
                 format!(
-                    "a dropped stream has left it between two snapshots; {MENDS}, or a whole \
+                    "a dropped stream has left it between two snapshots; {FIXES}, or a whole \
                      stream with --force replaces it"
                 )
             }
             (Some(own), Some(from)) if from.name == own.name && from.uuid != own.uuid => {
                 format!(
-                    "its snapshot {} differs from the source's; {MENDS}",
+                    "its snapshot {} differs from the source's; {FIXES}",
                     own.name
                 )
             }

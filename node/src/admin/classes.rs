@@ -5,7 +5,6 @@ use super::change::How;
 use crate::disks::disk_id;
 use crate::failure::Outcome;
 use crate::node::{Answers, Node};
-use crate::report::sentence::Wording;
 use crate::report::size::human;
 use crate::report::status::BLOCK;
 use crate::report::status::classes::part_name;
@@ -137,7 +136,7 @@ pub(super) fn class_moves(before: &Config, end: &Config) -> Vec<String> {
         let Some(class) = end.class_for(part) else {
             continue;
         };
-        let name = part_name(end, part, Wording::Released);
+        let name = part_name(end, part);
         let [earlier, at_first, at_last] =
             [&earlier, &at_first, &at_last].map(|blocks| blocks.get(&part).copied().unwrap_or(0));
 

@@ -44,7 +44,7 @@ impl Node {
         if others.iter().any(|other| other.node == node) {
             bail!(
                 "{} runs on the other side of a split, and may have files that this side lacks; \
-                 choose a side as 'pulsar status' says, or add --accept-loss to give them up",
+                 choose a side as 'pulsar status' says, or add --accept-loss to discard them",
                 node_name(config, node)
             );
         }
@@ -88,7 +88,7 @@ fn require_no_held_copy(config: &Config, node: NodeId) -> Outcome<()> {
             Need::Ahead => return Err(refusal(config, copy)),
             Need::Uncompared => bail!(
                 "{} may have writes that a restore has taken from the other nodes; bring it or \
-                 its disks back, or add --accept-loss to give them up",
+                 its disks back, or add --accept-loss to discard them",
                 node_name(config, node)
             ),
             Need::Fallback | Need::LastCurrent | Need::Irreplaceable => {}
@@ -138,7 +138,7 @@ pub(super) fn require_one_side(config: &Config, fs: FsId, node: NodeId) -> Outco
             bail!(
                 "{} has both sides, and its disk {ahead} has the writes that the restored copies \
                  lack. First take {ahead} out. To keep those writes, run 'pulsar disk adopt' for \
-                 it on another node, and keep that node's side. To give them up, run 'pulsar disk \
+                 it on another node, and keep that node's side. To discard them, run 'pulsar disk \
                  remove {ahead} --accept-loss'",
                 node_name(config, node)
             );
@@ -165,21 +165,22 @@ pub fn refusal(config: &Config, copy: NeededCopy) -> Failure {
         ),
         Need::Uncompared => format!(
             "disk {disk} may have writes to {fs} that a restore has taken from the other disks; \
-             bring it back. {give_up} gives them up"
+             bring it back. {give_up} discards them"
         ),
         Need::Ahead if config.serves(disk) => ahead,
         Need::Ahead => {
-            format!("{ahead}. Only that disk can bring them back. {give_up} gives them up")
+            format!("{ahead}. Only that disk can bring them back. {give_up} discards them")
         }
         Need::LastCurrent => format!("{last}; bring it back. {give_up} continues with older data"),
         Need::Irreplaceable if can_give_up(config, Drainee::Disk(disk), copy.mirror) => format!(
-            "{last}, and no working disk has a whole older one; bring it back. {give_up} continues \
-             without that part. Or save what you can with 'pulsar salvage', and run 'pulsar fs \
-             delete {fs}'"
+            "{last}, and no working disk has even a complete older copy; bring it back. {give_up} \
+             continues without that part. Or save what you can with 'pulsar salvage', and run \
+             'pulsar fs delete {fs}'"
         ),
         Need::Irreplaceable => format!(
-            "{last}, and no working disk has a whole older one; bring a disk with a copy back. If \
-             all are lost, save what you can with 'pulsar salvage', and run 'pulsar fs delete {fs}'"
+            "{last}, and no working disk has even a complete older copy; bring a disk with a copy \
+             back. If all are lost, save what you can with 'pulsar salvage', and run 'pulsar fs \
+             delete {fs}'"
         ),
     })
 }

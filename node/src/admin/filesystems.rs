@@ -125,8 +125,8 @@ impl Node {
             FsSetting::Structures(class) => {
                 self.require_classes().await?;
                 let done = match class {
-                    Some(class) => format!("puts the structures of new files on class {class}"),
-                    None => "keeps its structures among its data".into(),
+                    Some(class) => format!("puts the metadata of new files on class {class}"),
+                    None => "keeps its metadata among its data".into(),
                 };
                 (
                     PoolCommand::Classes(ClassCommand::SetStructures(fs, class)),

@@ -69,8 +69,8 @@ impl Node {
 
         let new = human(blocks * BLOCK_SIZE as u64);
         Ok(format!(
-            "{disk} has grown from {old} to {new}. Pooled file systems use it at once, and \
-             'pulsar fs grow NAME' gives the new space to a reserved one"
+            "{disk} has grown from {old} to {new}. File systems use it at once, unless they \
+                 have a fixed size"
         ))
     }
 }

@@ -141,7 +141,7 @@ fn describe_choice(config: &Config, fs: FsId, name: &str) -> String {
     match choice.data {
         Some(class) => format!("\nits data lies on disks of class {class}{structures}"),
         None if config.is_mixed() => format!(
-            "{structures}\nthe pool has SSDs and rotating disks, and without --class the data lies \
+            "{structures}\nthe pool has SSDs and HDDs, and without --class the data lies \
              on both; 'pulsar fs set {name} class=ssd' or 'class=hdd' still chooses one"
         ),
         None => structures,

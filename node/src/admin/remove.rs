@@ -224,7 +224,7 @@ impl Node {
         self.follow(&made, answers, |_| true).await;
         Ok(format!(
             "{disk} is no longer a disk of this cluster; check the files as 'pulsar status' \
-             says, and run 'pulsar disk add PATH', with --fast SSD if {disk} had a front"
+             says, and run 'pulsar disk add PATH', with --front SSD if {disk} had a front"
         ))
     }
 }

@@ -109,7 +109,7 @@ impl Node {
         let doubts = self.probe_disks(&ProbeScope::Stop).await;
         for doubt in doubts.unwrap_or_default() {
             let is_bad = doubt.level != Severity::Ok;
-            self.events.add(Kind::Daemon, is_bad, doubt.what_sentence());
+            self.events.add(Kind::Daemon, is_bad, doubt.what.clone());
         }
     }
 

@@ -2,12 +2,11 @@
 //! from the differences of successive views. Other layers add theirs (repairs, lost data). The
 //! newest [`EventLog::KEPT`] are kept.
 
-use super::older_daemons;
+use super::json;
 use super::problem::{Problem, ProblemChange};
-use super::sentence::{Sentence, Wording};
 use super::status::{layer_name, node_name};
 use cluster::config::{Config, DiskHealth, MemberState};
-use cluster::{DiskId, MirrorId, View, watch};
+use cluster::{DiskId, View, watch};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -88,6 +87,7 @@ impl Kind {
 
 /// An entry of `pulsar events`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "json::Event", into = "json::Event")]
 pub struct Event {
     /// Grows by one with every event of this daemon.
     pub seq: u64,
@@ -99,19 +99,13 @@ pub struct Event {
     pub kind: Kind,
     /// Whether the event reports a problem.
     pub bad: bool,
-    /// Its description in the released wording.
+    /// Its description.
     pub text: String,
-    /// The same in plain words. Only an older daemon sends none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    plain_text: Option<String>,
     /// The service that the event concerns.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
     /// The mount point that the event concerns.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    mount_point: Option<String>,
+    pub(super) mount_point: Option<String>,
     /// The problem that has begun or ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<Box<EventProblem>>,
 }
 
@@ -135,39 +129,24 @@ struct Concerns {
 }
 
 impl Event {
-    /// Its description in both wordings.
-    pub fn sentence(&self) -> Sentence {
-        older_daemons::event_sentence(&self.text, self.plain_text.as_deref())
-    }
-
-    /// Replaces its description.
-    pub fn set_text(&mut self, text: impl Into<Sentence>) {
-        let text = text.into();
-        self.text = text.released;
-        self.plain_text = Some(text.plain);
-    }
-
     /// Whether it concerns the mount on this directory.
     pub fn is_of_mount(&self, dir: &str) -> bool {
-        match self.plain_text {
-            Some(_) => self.mount_point.as_deref() == Some(dir),
-            None => older_daemons::names_mount_point(&self.text, dir),
-        }
+        self.mount_point.as_deref() == Some(dir)
     }
 }
 
 /// An event without its time: its kind, whether it reports a problem, and its text.
-pub type News = (Kind, bool, Sentence);
+pub type News = (Kind, bool, String);
 
 /// Computes the events between two successive views.
 pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     let config = &*new.config;
     let Some(before) = old else {
-        let text: String = match config.epoch.0 {
+        let text = match config.epoch.0 {
             0 => "this node has no cluster configuration yet".into(),
             epoch => format!("pulsard started in epoch {epoch}: {}", who(new)),
         };
-        return vec![(Kind::Epoch, false, text.into())];
+        return vec![(Kind::Epoch, false, text)];
     };
 
     let mut news = Vec::new();
@@ -195,7 +174,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     let epoch = config.epoch.0;
     if config.epoch != was.epoch {
         let text = format!("epoch {epoch}: {}", who(new));
-        news.push((Kind::Epoch, false, text.into()));
+        news.push((Kind::Epoch, false, text));
     }
 
     if new.recovered != before.recovered && new.recovered > cluster::Layer::None {
@@ -206,7 +185,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             ""
         };
         let text = format!("epoch {epoch}: layer {name} has recovered{all}");
-        news.push((Kind::Recovered, false, text.into()));
+        news.push((Kind::Recovered, false, text));
     }
 
     news
@@ -219,7 +198,7 @@ fn add_timing_change(was: &Config, config: &Config, news: &mut Vec<News>) {
     {
         let dead_s = change.timeouts.waits.dead.as_secs_f32();
         let text = format!("the timings have changed: a silent node is dead after {dead_s} s");
-        news.push((Kind::Daemon, false, text.into()));
+        news.push((Kind::Daemon, false, text));
     }
 }
 
@@ -230,18 +209,17 @@ fn add_node_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
         match old {
             None => {
                 let text = format!("node {name} ({}) joined", node.addr);
-                news.push((Kind::NodeJoined, false, text.into()));
+                news.push((Kind::NodeJoined, false, text));
             }
             Some(old) if old.up && !node.up => {
                 let text = format!("node {name} is down");
-                news.push((Kind::NodeDown, true, text.into()));
+                news.push((Kind::NodeDown, true, text));
             }
             Some(_) => {}
         }
 
         if node.up && old.is_none_or(|old| !old.up || old.incarnation != node.incarnation) {
-            let up = format!("node {name} is up");
-            let text = Sentence::new(format!("{up} (incarnation {})", node.incarnation.0), up);
+            let text = format!("node {name} is up");
             news.push((Kind::NodeUp, false, text));
         }
     }
@@ -253,14 +231,14 @@ fn add_disk_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
         let Some(old) = was.disks.get(id) else {
             let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
             let text = format!("{place} was added, {size}");
-            news.push((Kind::DiskAdded, false, text.into()));
+            news.push((Kind::DiskAdded, false, text));
             continue;
         };
 
         if old.blocks < disk.blocks {
             let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
             let text = format!("{place} has grown to {size}");
-            news.push((Kind::DiskAdded, false, text.into()));
+            news.push((Kind::DiskAdded, false, text));
         }
 
         if old.health != disk.health {
@@ -272,7 +250,7 @@ fn add_disk_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
                 DiskHealth::Good => (Kind::DiskAdded, "is in use again"),
             };
             let text = format!("{place} {what}");
-            news.push((kind, kind == Kind::DiskFault, text.into()));
+            news.push((kind, kind == Kind::DiskFault, text));
         }
     }
 }
@@ -285,7 +263,7 @@ fn add_new_filesystems(was: &Config, config: &Config, news: &mut Vec<News>) {
                 "file system {} was created (copies: {})",
                 fs.name, fs.copies
             );
-            news.push((Kind::FsMade, false, text.into()));
+            news.push((Kind::FsMade, false, text));
         }
     }
 }
@@ -295,7 +273,7 @@ fn add_new_filesystems(was: &Config, config: &Config, news: &mut Vec<News>) {
 struct CopyChange {
     disk: DiskId,
     state: MemberState,
-    mirrors: Vec<MirrorId>,
+    copies: usize,
 }
 
 fn copy_changes(was: &Config, config: &Config) -> Vec<CopyChange> {
@@ -317,11 +295,11 @@ fn copy_changes(was: &Config, config: &Config) -> Vec<CopyChange> {
                 .iter_mut()
                 .find(|change| change.disk == disk && change.state == state);
             match alike {
-                Some(change) => change.mirrors.push(*id),
+                Some(change) => change.copies += 1,
                 None => changes.push(CopyChange {
                     disk,
                     state,
-                    mirrors: vec![*id],
+                    copies: 1,
                 }),
             }
         }
@@ -337,34 +315,23 @@ impl CopyChange {
             MemberState::Stale { .. } => Kind::CopyStale,
             MemberState::Syncing { .. } => Kind::CopySyncing,
         };
-        let text = Sentence::worded(|wording| self.text(config, wording));
-        (kind, kind == Kind::CopyStale, text)
+        (kind, kind == Kind::CopyStale, self.text(config))
     }
 
-    fn text(&self, config: &Config, wording: Wording) -> String {
+    fn text(&self, config: &Config) -> String {
         let disk = self.disk;
         let node = config
             .node_of(disk)
             .map_or_else(|| "?".into(), |node| node_name(config, node));
-        let (copy, is, has) = match (&self.mirrors[..], wording) {
-            ([id], Wording::Released) => (format!("copy of mirror {id}"), "is", "has"),
-            ([_], Wording::Plain) => ("1 copy".into(), "is", "has"),
-            _ => (format!("{} copies", self.mirrors.len()), "are", "have"),
+        let (copy, is, has) = match self.copies {
+            1 => ("1 copy".into(), "is", "has"),
+            count => (format!("{count} copies"), "are", "have"),
         };
 
-        let state = match (self.state, wording) {
-            (MemberState::InSync, _) => format!("{is} in sync"),
-            (MemberState::Stale { since }, Wording::Released) => {
-                format!("{has} been out of date since epoch {}", since.0)
-            }
-            (MemberState::Stale { .. }, Wording::Plain) => format!("{has} fallen out of date"),
-            (MemberState::Syncing { since }, Wording::Released) => format!(
-                "{is} being brought up to date with all changes since epoch {}",
-                since.0
-            ),
-            (MemberState::Syncing { .. }, Wording::Plain) => {
-                format!("{is} being brought up to date")
-            }
+        let state = match self.state {
+            MemberState::InSync => format!("{is} in sync"),
+            MemberState::Stale { .. } => format!("{has} fallen out of date"),
+            MemberState::Syncing { .. } => format!("{is} being brought up to date"),
         };
         format!("{copy} on disk {disk} ({node}) {state}")
     }
@@ -434,7 +401,7 @@ impl EventLog {
     }
 
     /// Adds an event.
-    pub fn add(&self, kind: Kind, bad: bool, text: impl Into<Sentence>) {
+    pub fn add(&self, kind: Kind, bad: bool, text: impl Into<String>) {
         self.append(kind, bad, text.into(), Concerns::default());
     }
 
@@ -444,7 +411,7 @@ impl EventLog {
             service,
             ..Concerns::default()
         };
-        self.append(kind, bad, text.into(), concerns);
+        self.append(kind, bad, text, concerns);
     }
 
     /// Adds an event about the mount on a directory.
@@ -453,7 +420,7 @@ impl EventLog {
             mount_point: Some(dir.display().to_string()),
             ..Concerns::default()
         };
-        self.append(Kind::Mount, bad, text.into(), concerns);
+        self.append(Kind::Mount, bad, text, concerns);
     }
 
     /// Adds the beginning or the end of a problem.
@@ -469,9 +436,7 @@ impl EventLog {
                 (Kind::ProblemEnded, format!("resolved after {lasted}: "))
             }
         };
-        let what = problem.what_sentence();
-        let code = problem.code_name();
-        let text = Sentence::worded(|wording| format!("{opening}{} [{code}]", what.text(wording)));
+        let text = format!("{opening}{} [{}]", problem.what, problem.code_name());
 
         let since_s = change.ended_s.unwrap_or(began_s);
         let concerns = Concerns {
@@ -482,8 +447,7 @@ impl EventLog {
         self.append(kind, kind == Kind::ProblemBegan, text, concerns);
     }
 
-    fn append(&self, kind: Kind, bad: bool, sentence: Sentence, concerns: Concerns) {
-        let text = sentence.released;
+    fn append(&self, kind: Kind, bad: bool, text: String, concerns: Concerns) {
         let time_ms = (self.wall_ns)() / 1_000_000;
         if self.is_logged && bad {
             tracing::warn!(?kind, "{text}");
@@ -506,7 +470,7 @@ impl EventLog {
             kind,
             bad,
             text,
-            plain_text: Some(sentence.plain),
+
             service: concerns.service,
             mount_point: concerns.mount_point,
             problem: concerns.problem,
@@ -557,7 +521,7 @@ pub(crate) fn space_text(what: &str, lacks: Option<&str>) -> String {
 mod tests {
     use super::*;
     use crate::testing::{three, view};
-    use cluster::{Epoch, Layer, NodeId};
+    use cluster::{Epoch, Layer, MirrorId, NodeId};
 
     #[test]
     fn events_report_deaths_and_returns() {
@@ -572,13 +536,13 @@ mod tests {
         without.recovered = Layer::None;
         let texts: Vec<String> = changes(Some(&all), &without)
             .into_iter()
-            .map(|(_, _, text)| text.released)
+            .map(|(_, _, text)| text)
             .collect();
         assert_eq!(
             texts,
             [
                 "node n2 is down",
-                "copy of mirror m1 on disk d2 (n2) has been out of date since epoch 7",
+                "1 copy on disk d2 (n2) has fallen out of date",
                 "the healing of d2 is due after an absence of 60 min",
                 "epoch 8: up: n1, n3; down: n2"
             ]
@@ -588,7 +552,7 @@ mod tests {
         recovered.recovered = Layer::Fs;
         let texts: Vec<String> = changes(Some(&without), &recovered)
             .into_iter()
-            .map(|(_, _, text)| text.released)
+            .map(|(_, _, text)| text)
             .collect();
         assert_eq!(
             texts,

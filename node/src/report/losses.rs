@@ -5,7 +5,6 @@ mod record;
 
 pub use record::{Marks, Record};
 
-use super::sentence::{Sentence, Wording};
 use cluster::FsId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -249,24 +248,6 @@ impl Loss {
 
     /// Describes the loss and its cause, without the node, the time or the name of a file.
     pub fn what(&self) -> String {
-        self.worded(Wording::Released)
-    }
-
-    /// The same in both wordings.
-    pub(crate) fn sentence(&self) -> Sentence {
-        Sentence::worded(|wording| self.worded(wording))
-    }
-
-    /// The same with the node and the time.
-    pub(crate) fn dated(&self, wording: Wording) -> String {
-        let time = humantime::format_rfc3339_seconds(
-            UNIX_EPOCH + Duration::from_millis(self.first_time_ms().min(TIME_MS_MAX)),
-        );
-        format!("on node {} at {time}, {}", self.node, self.worded(wording))
-    }
-
-    fn worded(&self, wording: Wording) -> String {
-        let discarded = wording.pick("given up", "discarded");
         let fs = self.fs.as_ref().map_or_else(
             || "any file system".into(),
             |fs| format!("file system {fs}"),
@@ -287,11 +268,11 @@ impl Loss {
             Cause::WriteFailed => "the file could not be written, and the daemon's log says why",
             Cause::Accepted if self.fs.is_none() => {
                 return format!(
-                    "'--accept-loss' may have {discarded} the newest data of each file system"
+                    "'--accept-loss' may have discarded the newest data of each file system"
                 );
             }
             Cause::Accepted => {
-                return format!("'--accept-loss' has {discarded} the newest data of {fs}");
+                return format!("'--accept-loss' has discarded the newest data of {fs}");
             }
             Cause::RolledBack => {
                 return format!(
@@ -348,7 +329,10 @@ impl fmt::Display for BlockReason {
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.dated(Wording::Released))
+        let time = humantime::format_rfc3339_seconds(
+            UNIX_EPOCH + Duration::from_millis(self.first_time_ms().min(TIME_MS_MAX)),
+        );
+        write!(f, "on node {} at {time}, {}", self.node, self.what())
     }
 }
 

@@ -63,7 +63,7 @@ impl std::fmt::Display for Changes {
             count => write!(f, "{count} changes since {since}")?,
         }
         if let Some(until) = self.until {
-            write!(f, ", up to at least {}", show_time(until))?;
+            write!(f, ", the last one at or after {}", show_time(until))?;
         }
         write!(f, " ({})", show_name(self.examples.join(", ").as_bytes()))
     }

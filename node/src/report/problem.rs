@@ -14,8 +14,7 @@ pub use codes::{CodeInfo, ProblemCode, ProblemTopic, WithoutQuorum};
 pub(crate) use watch::RECURRING;
 pub use watch::{LastingProblem, ProblemChange, ProblemWatch};
 
-use super::older_daemons;
-use super::sentence::{Sentence, Wording};
+use super::json;
 use cluster::{Config, DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
@@ -57,7 +56,7 @@ pub struct ProblemSubject {
 }
 
 impl ProblemSubject {
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         *self == ProblemSubject::default()
     }
 }
@@ -73,65 +72,57 @@ pub struct ProblemId {
     pub subject: ProblemSubject,
 }
 
-/// A problem of the cluster, or a note.
+/// A problem of the cluster, or a note. Its JSON has only the fields up to `is_recurring`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "json::Problem", into = "json::Problem")]
 pub struct Problem {
     /// The name of a [`ProblemCode`], perhaps of a newer version.
-    code: String,
+    pub(super) code: String,
     /// The severity of the problem.
     pub level: Severity,
-    /// The problem in the released wording. Change it only with [`Problem::set_what`].
+    /// What is wrong.
     pub what: String,
-    /// The remedy in the released wording. Change it only with [`Problem::set_action`].
+    /// The remedy.
     pub action: String,
-    /// The problem in plain words. Only an older daemon sends none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    plain_what: Option<String>,
-    /// The remedy in plain words, likewise.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    plain_action: Option<String>,
     /// The thing that has the problem.
-    #[serde(default, skip_serializing_if = "ProblemSubject::is_empty")]
     pub subject: ProblemSubject,
     /// All disks that it names. The report adds their models and serial numbers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskId>,
+    /// Whether it keeps coming back for short times. `what` then says so too.
+    pub(super) is_recurring: bool,
     /// The disks and SSDs that it names by their paths, each with its node.
-    #[serde(skip)]
     pub(crate) devices: Vec<(NodeId, String)>,
     /// Replaces `what` everywhere but in root's status, if that has a secret.
-    #[serde(skip)]
     pub(crate) public_what: Option<String>,
     /// Replaces `action` there.
-    #[serde(skip)]
     pub(crate) public_action: Option<String>,
     /// Whether it only adds a detail to another problem of the same report, whose alert is enough.
-    #[serde(skip)]
     pub is_detail: bool,
     /// If it sums up a set, one problem for each member. These get the events and the alerts in its
     /// place, so that one lasting member hides no new one.
-    #[serde(skip)]
     pub members: Vec<Problem>,
     /// When it has last happened, in seconds since 1970, if a repetition needs another alert.
-    #[serde(skip)]
     pub happened_s: Option<u64>,
 }
 
 impl Problem {
     /// A problem of the whole cluster, with the usual severity of its code. The methods that
     /// begin with `of_` give it a subject.
-    pub fn new(code: ProblemCode, what: impl Into<Sentence>, action: impl Into<Sentence>) -> Self {
-        let what = what.into();
-        let action = action.into();
+    pub fn new(code: ProblemCode, what: impl Into<String>, action: impl Into<String>) -> Self {
+        let level = code.info().severity;
+        Problem::named(code.name().into(), level, what.into(), action.into())
+    }
+
+    /// The same with a code that this program need not know.
+    pub(super) fn named(code: String, level: Severity, what: String, action: String) -> Self {
         Problem {
-            code: code.name().into(),
-            level: code.info().severity,
-            what: what.released,
-            action: action.released,
-            plain_what: Some(what.plain),
-            plain_action: Some(action.plain),
+            code,
+            level,
+            what,
+            action,
             subject: ProblemSubject::default(),
             disks: Vec::new(),
+            is_recurring: false,
             devices: Vec::new(),
             public_what: None,
             public_action: None,
@@ -143,23 +134,13 @@ impl Problem {
 
     /// Begins the problem of one member of its set. The caller adds the member to the subject.
     #[must_use]
-    pub fn member(&self, what: impl Into<Sentence>) -> Problem {
-        let what = what.into();
+    pub fn member(&self, what: impl Into<String>) -> Problem {
+        let code = self.code.clone();
         Problem {
-            code: self.code.clone(),
-            level: self.level,
-            what: what.released,
-            action: self.action.clone(),
-            plain_what: Some(what.plain),
-            plain_action: self.plain_action.clone(),
             subject: self.subject.clone(),
-            disks: Vec::new(),
-            devices: Vec::new(),
-            public_what: None,
             public_action: self.public_action.clone(),
             is_detail: self.is_detail,
-            members: Vec::new(),
-            happened_s: None,
+            ..Problem::named(code, self.level, what.into(), self.action.clone())
         }
     }
 
@@ -289,67 +270,16 @@ impl Problem {
         }
     }
 
-    /// The problem in both wordings.
-    pub fn what_sentence(&self) -> Sentence {
-        older_daemons::status_sentence(&self.what, self.plain_what.as_deref())
-    }
-
-    /// The remedy in both wordings.
-    pub fn action_sentence(&self) -> Sentence {
-        older_daemons::status_sentence(&self.action, self.plain_action.as_deref())
-    }
-
-    /// Describes the problem anew, when more is known of its cause.
-    pub fn set_what(&mut self, what: impl Into<Sentence>) {
-        let what = what.into();
-        self.what = what.released;
-        self.plain_what = Some(what.plain);
-    }
-
-    /// Replaces the remedy, when more is known of the cause.
-    pub fn set_action(&mut self, action: impl Into<Sentence>) {
-        let action = action.into();
-        self.action = action.released;
-        self.plain_action = Some(action.plain);
-    }
-
-    /// Appends the same text to both wordings of the problem.
-    pub fn extend_what(&mut self, more: &str) {
-        self.set_what(extended(&self.what_sentence(), more));
-    }
-
-    /// Appends the same text to both wordings of the remedy.
-    pub fn extend_action(&mut self, more: &str) {
-        self.set_action(extended(&self.action_sentence(), more));
-    }
-
     /// Drops what no log may keep, such as a command with a password. The rest is still only for
     /// root, until it has passed [`super::public::problem`].
     pub fn hide_names(&mut self) {
         if let Some(what) = self.public_what.take() {
-            self.set_what(what);
+            self.what = what;
         }
         if let Some(action) = self.public_action.take() {
-            self.set_action(action);
+            self.action = action;
         }
     }
-
-    /// Gives a problem that a peer has reported about itself the values that an older daemon does
-    /// not send.
-    pub(crate) fn received_from(mut self, config: &Config, peer: NodeId) -> Self {
-        if self.plain_what.is_some() {
-            return self;
-        }
-
-        let disks = older_daemons::disks_in(&self.what, config);
-        self.set_what(self.what_sentence());
-        self.set_action(self.action_sentence());
-        self.of_nodes(config, [peer]).naming_disks(disks)
-    }
-}
-
-fn extended(sentence: &Sentence, more: &str) -> Sentence {
-    Sentence::worded(|wording: Wording| format!("{}{more}", sentence.text(wording)))
 }
 
 #[cfg(test)]
@@ -369,10 +299,10 @@ mod tests {
     #[test]
     fn an_unknown_code_passes_through() {
         let sent = json!({ "code": "from_the_future", "level": "bad", "what": "a", "action": "b" });
-        let problem: Problem = serde_json::from_value(sent.clone()).unwrap();
+        let problem: Problem = serde_json::from_value(sent).unwrap();
         assert_eq!(problem.code(), None);
         assert_eq!(problem.code_name(), "from_the_future");
-        assert_eq!(serde_json::to_value(problem).unwrap(), sent);
+        assert_eq!(json!(problem)["code"], "from_the_future");
     }
 
     #[test]
@@ -414,29 +344,5 @@ mod tests {
         let first = json!({ "nodes": ["n1"], "disk": 1 });
         let second = json!({ "nodes": ["n2"], "disk": 2 });
         assert_eq!(subjects, [first, second]);
-    }
-
-    #[test]
-    fn an_older_peers_stall_gets_values() {
-        let what = "on node n1, the call 'revoke' has made no progress for 12 s: it waits for disk \
-                    d2 on node n2";
-        let sent = json!({ "code": "stalled", "level": "bad", "what": what, "action": "wait" });
-        let stall: Problem = serde_json::from_value(sent).unwrap();
-        let stall = stall.received_from(&three(), NodeId(1));
-
-        assert_eq!(stall.what, what);
-        assert!(stall.what_sentence().plain.contains("the hand-over of"));
-        assert_eq!(stall.subject.nodes, ["n1"]);
-        assert_eq!(stall.disks, [DiskId(2)]);
-    }
-
-    #[test]
-    fn nothing_rewrites_a_current_daemons_sentence() {
-        let what = "service mend the other problems on disk d2 on node n2 has failed";
-        let sent = serde_json::to_value(Problem::new(ProblemCode::ServiceDown, what, "wait"));
-        let problem: Problem = serde_json::from_value(sent.unwrap()).unwrap();
-        let problem = problem.received_from(&three(), NodeId(1));
-        assert_eq!(problem.what_sentence().plain, what);
-        assert!(problem.disks.is_empty());
     }
 }

@@ -292,7 +292,7 @@ pub fn describe_role(role: Role, received_s: Option<u64>) -> String {
         (Role::Promoting, _) => "a read-only replica whose promotion has not ended; repeat \
                                  'pulsar replicate promote'"
             .into(),
-        (Role::Promoted, _) => "promoted, so it refuses its old source".into(),
+        (Role::Promoted, _) => "writable, and no longer a replica".into(),
     }
 }
 

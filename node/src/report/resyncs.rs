@@ -46,7 +46,7 @@ impl Resyncs {
                 let copied = size(run.copied + progress.copied);
                 let text =
                     format!("disk {disk} is catching up: {copied} copied; copies left: {left}");
-                Some((Kind::CopySyncing, false, text.into()))
+                Some((Kind::CopySyncing, false, text))
             }
             MirrorEvent::ResyncFinished {
                 mirror,

@@ -44,9 +44,8 @@ pub use snapshots::{ReplicaLag, ScopeSummary, SnapshotSummary};
 use crate::report::downtimes::Downtime;
 use crate::report::drives::{Drive, SsdStatus};
 use crate::report::healing::{HealingFacts, HealingStatus};
+use crate::report::json;
 use crate::report::locks::DatabaseWait;
-use crate::report::older_daemons;
-use crate::report::sentence::Sentence;
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Class, Config, MemberState, MirrorInfo};
 use cluster::planner::Healing;
@@ -303,30 +302,19 @@ pub struct Resync {
 
 /// An answer to one of the three questions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "json::Answer", into = "json::Answer")]
 pub struct Answer {
     /// The severity of the answer.
     pub level: Severity,
-    /// The answer in the released wording.
+    /// The answer in words.
     pub text: String,
-    /// The answer in plain words. Only an older daemon sends none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    plain_text: Option<String>,
 }
 
 impl Answer {
     /// An answer with this severity.
-    pub fn new(level: Severity, text: impl Into<Sentence>) -> Answer {
+    pub fn new(level: Severity, text: impl Into<String>) -> Answer {
         let text = text.into();
-        Answer {
-            level,
-            text: text.released,
-            plain_text: Some(text.plain),
-        }
-    }
-
-    /// The answer in both wordings.
-    pub fn sentence(&self) -> Sentence {
-        older_daemons::status_sentence(&self.text, self.plain_text.as_deref())
+        Answer { level, text }
     }
 }
 
@@ -644,7 +632,7 @@ fn good_nodes(config: &Config, mirror: &MirrorInfo) -> VecSet<NodeId> {
     good.filter_map(|copy| config.node_of(copy.disk)).collect()
 }
 
-fn answer(level: Severity, text: impl Into<Sentence>) -> Answer {
+fn answer(level: Severity, text: impl Into<String>) -> Answer {
     Answer::new(level, text)
 }
 
@@ -1147,7 +1135,7 @@ mod tests {
         let s = assess(&v, &facts());
         assert_eq!(
             s.writes_accepted.text,
-            "in a moment: epoch 7 is recovering (done so far: cluster)"
+            "in a moment: the cluster is recovering from a change"
         );
     }
 

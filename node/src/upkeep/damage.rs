@@ -6,7 +6,6 @@
 use crate::node::Node;
 use crate::report::events::{Kind, News, space_text};
 use crate::report::resyncs::Resyncs;
-use crate::report::sentence::Sentence;
 use cluster::{BlockNo, Config, DiskId, VecMap};
 use mirror::MirrorEvent;
 use std::sync::Weak;
@@ -51,7 +50,7 @@ impl Burst {
                      first was {block} ({what})"
                 ),
             };
-            (Kind::Repair, true, text.into())
+            (Kind::Repair, true, text)
         };
         self.repaired.iter().map(say).collect()
     }
@@ -131,24 +130,20 @@ fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
             let text = format!(
                 "disk {disk} cannot read {blocks} of its blocks even after their repair; replace it"
             );
-            Some((Kind::Repair, true, text.into()))
+            Some((Kind::Repair, true, text))
         }
         MirrorEvent::TagsLost { disk, blocks, why } => {
             let text = format!(
                 "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); the cluster \
                  repairs them if another copy has them"
             );
-            Some((Kind::Repair, true, text.into()))
+            Some((Kind::Repair, true, text))
         }
-        MirrorEvent::DiskBehind { disk, epoch } => {
-            let text = Sentence::worded(|wording| {
-                let age = wording.pick(format!(", from epoch {epoch}"), String::new());
-                format!(
-                    "disk {disk} holds old data{age} (restored from a backup or a snapshot, or \
-                     damaged); the cluster updates its copies, and does not use them until that is \
-                     done"
-                )
-            });
+        MirrorEvent::DiskBehind { disk, .. } => {
+            let text = format!(
+                "disk {disk} holds old data (restored from a backup or a snapshot, or damaged); the \
+                 cluster updates its copies, and does not use them until that is done"
+            );
             Some((Kind::Repair, true, text))
         }
         MirrorEvent::WrongPointer {
@@ -161,7 +156,7 @@ fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
                 "the disks have refused to change {blocks} block(s): inode {owner} points to \
                  {block}, which it does not own; run 'pulsar fsck NAME --repair'"
             );
-            Some((Kind::Lost, true, text.into()))
+            Some((Kind::Lost, true, text))
         }
         MirrorEvent::DiskFaulted { disk, why } => Some((
             Kind::DiskFault,
@@ -170,21 +165,21 @@ fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
         )),
         MirrorEvent::DiskSpace { disk, lacks } => {
             let text = space_text(&format!("disk {disk}"), lacks.as_deref());
-            Some((Kind::Space, lacks.is_some(), text.into()))
+            Some((Kind::Space, lacks.is_some(), text))
         }
         MirrorEvent::DiskSilent { disk, silent: true } => {
             let text = format!(
                 "disk {disk} does not respond; the cluster continues without it, and uses it \
                  again once it responds"
             );
-            Some((Kind::DiskFault, true, text.into()))
+            Some((Kind::DiskFault, true, text))
         }
         MirrorEvent::DiskSilent {
             disk,
             silent: false,
         } => {
             let text = format!("disk {disk} responds again");
-            Some((Kind::DiskAdded, false, text.into()))
+            Some((Kind::DiskAdded, false, text))
         }
         MirrorEvent::ScrubFinished { report } => {
             let text = format!(
@@ -192,7 +187,7 @@ fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
                  or not verified",
                 report.checked, report.repaired, report.unrepaired
             );
-            Some((Kind::Task, report.unrepaired > 0, text.into()))
+            Some((Kind::Task, report.unrepaired > 0, text))
         }
     }
 }
@@ -215,11 +210,7 @@ mod tests {
                 && burst.add(repaired(2, 7)).is_none()
         );
 
-        let texts: Vec<String> = burst
-            .repairs()
-            .into_iter()
-            .map(|(.., text)| text.released)
-            .collect();
+        let texts: Vec<String> = burst.repairs().into_iter().map(|(.., text)| text).collect();
         assert!(
             texts.len() == 2 && texts[0].starts_with("500 damaged blocks on disk d1"),
             "{texts:?}"

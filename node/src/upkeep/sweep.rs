@@ -140,7 +140,7 @@ fn share_from(config: &Config, fs: FsId, node: NodeId, from: BlockNo) -> Option<
 }
 
 async fn collect_batch(node: &Node, name: &str, from: BlockNo) -> Outcome<GcReport> {
-    let what = || format!("the collector cannot continue in {name}");
+    let what = || format!("garbage collection cannot continue in {name}");
     let (id, fs) = node.filesystem_until_revert(name).await?;
     let _lock = fs
         .disk()

@@ -325,7 +325,7 @@ impl Services {
         lines.push(match cause.spec.kind() {
             Kind::Service if status.checkpoint_at.is_some() => {
                 format!(
-                    "{KEEPS_TRYING} its checkpoint; 'pulsar ha start {name} --anew' gives that up"
+                    "{KEEPS_TRYING} its checkpoint; 'pulsar ha start {name} --anew' discards that"
                 )
             }
             Kind::Service => format!(

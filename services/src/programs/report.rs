@@ -6,7 +6,6 @@ use crate::groups::world::World;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use crate::spec::Fence;
-use node::report::sentence::Sentence;
 use node::report::status::{Problem, ProblemCode, ServiceStatus, Severity, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it
@@ -78,10 +77,7 @@ impl World {
                 ))
             }
             (ServiceState::Running, _) if self.state_of(service).1 == Reason::HeldUp => {
-                let action = Sentence::worded(|wording| {
-                    let fix = wording.pick("mend", "fix");
-                    format!("{fix} the other problems of 'pulsar status'; a restart cannot help")
-                });
+                let action = "fix the other problems of 'pulsar status'; a restart cannot help";
                 Some(
                     Problem::new(ProblemCode::ServiceFailing, what, action)
                         .with_severity(Severity::Warning)

@@ -138,7 +138,7 @@ pub(super) fn run(place: &DaemonChoice, command: AlertCommand) -> Outcome<u8> {
 
     let call = |order| place.client()?.call(Request::Alerts(order), ORDER_TIME_MAX);
     match call(order)? {
-        Answer::Done { text } => Stream::Output.print_wrapped(&text),
+        Answer::Done { text } => Stream::Output.print(&text),
         Answer::Alerts(list) if as_json => json(&list)?,
         Answer::Alerts(list) => print_list(list),
         Answer::AlertTest { items } => {
@@ -192,7 +192,7 @@ fn print_test(items: &[TestDelivery]) -> u8 {
             (None, DestinationKind::Mail) => "handed to sendmail; check that it arrives".into(),
             (None, _) => "delivered".into(),
         };
-        Stream::Output.print_wrapped(&format!("{node} to {kind} {id}: {result}"));
+        Stream::Output.print(&format!("{node} to {kind} {id}: {result}"));
     }
     u8::from(items.iter().any(|item| item.error.is_some()))
 }

@@ -53,18 +53,16 @@ pub(super) fn run(place: &DaemonChoice, args: &EventsArgs) -> Outcome<u8> {
 fn show(event: &Event, args: &EventsArgs) -> Outcome<()> {
     let time = utc(event.time_ms);
     let mark = if event.bad { "!" } else { " " };
-    let plain = event.sentence().plain;
+    let text = &event.text;
     let line = if args.json {
         let mut value =
             serde_json::to_value(event).context(|| "cannot encode the event as JSON".into())?;
         value["schema_version"] = SCHEMA_VERSION.into();
         value.to_string()
-    } else if Stream::Output.screen().is_none() {
-        Stream::Output.wrap(&format!("{time} e{} {mark} {}", event.epoch, event.text))
-    } else if args.all {
-        Stream::Output.wrap(&format!("{time} e{} {mark} {plain}", event.epoch))
+    } else if args.all || Stream::Output.screen().is_none() {
+        Stream::Output.wrap(&format!("{time} e{} {mark} {text}", event.epoch))
     } else {
-        Stream::Output.wrap(&format!("{time} {mark}  {plain}"))
+        Stream::Output.wrap(&format!("{time} {mark}  {text}"))
     };
     writeln!(std::io::stdout(), "{line}").context(|| "cannot write to standard output".into())
 }

@@ -554,9 +554,9 @@ fn problems(place: &DaemonChoice, name: Option<&Name>, as_json: bool) -> Outcome
 
     for item in items.iter().filter(|_| !as_json) {
         for problem in &item.problems {
-            let what = Stream::Output.choose(problem.what_sentence());
-            let action = Stream::Output.choose(problem.action_sentence());
-            Stream::Output.print_wrapped(&format!("{}: {what}\n  {action}", problem.code_name()));
+            let what = &problem.what;
+            let action = &problem.action;
+            Stream::Output.print(&format!("{}: {what}\n  {action}", problem.code_name()));
         }
         if item.problems.is_empty() {
             say!("service {} is {}", item.name, item.state);

@@ -158,7 +158,7 @@ fn confirm_loss(
 
     // The dry run's "nothing was changed" would read like a refusal above the question.
     follow(place, dry_run, &mut shown)?;
-    consent.obtain(&[format!("This gives up all writes that only {name} has.")])?;
+    consent.obtain(&[format!("This discards all writes that only {name} has.")])?;
     Ok(shown)
 }
 
@@ -286,7 +286,7 @@ pub(super) fn confirm_deletion(kind: &str, name: &str) -> Outcome<()> {
 }
 
 fn ask(question: &str) -> Outcome<String> {
-    eprint!("{} ", Stream::Errors.fit(question));
+    eprint!("{} ", Stream::Errors.wrap(question));
     let _ = std::io::stderr().flush();
     let mut typed = String::new();
     std::io::stdin()

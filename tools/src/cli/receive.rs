@@ -246,7 +246,7 @@ fn print_state(dir: &Path, state: &TargetState) {
             );
         }
         _ if state.is_torn => {
-            say!("{dir} lies between two snapshots; 'pulsar replicate verify --repair' mends it")
+            say!("{dir} lies between two snapshots; 'pulsar replicate verify --repair' fixes it")
         }
         (None, Some(current)) => say!("{dir} has {}", name(&current.name)),
         (None, None) => say!("{dir} has received nothing"),

@@ -257,7 +257,7 @@ fn rejoin(node: Survivor, settings: &Settings, args: &RecoverArgs) -> Outcome<u8
 
     // The side that stays runs nearly the same line, so an administrator can confuse the two.
     args.consent
-        .obtain(&[format!("This gives up the side of {name}.")])?;
+        .obtain(&[format!("This discards the side of {name}.")])?;
 
     // After a crash, programs still wait with the open files of this side. The other side need not
     // revert, and nothing else would then end these descriptors.
@@ -345,7 +345,7 @@ pub(super) fn run(place: &DaemonChoice, args: &RecoverArgs) -> Outcome<u8> {
         return Ok(0);
     }
 
-    let text = "This gives up all writes that only absent nodes have.";
+    let text = "This discards all writes that only absent nodes have.";
     if !all_follow {
         args.consent.obtain(&[text.into()])?;
     }

@@ -4,7 +4,7 @@ use super::consent::Consent;
 use super::send::{ask, ask_text, inner_path};
 use super::{DaemonChoice, Format, preview, role};
 use crate::show::json;
-use crate::show::status::role_text;
+
 use clap::{Args, Subcommand};
 use cluster::config::{ReplicaOptions, TimeOfDay};
 use daemon::control::client::Client;
@@ -12,7 +12,9 @@ use daemon::control::transfer::{Order, RoleOrder, Start, Wish};
 use daemon::transfer::Address;
 use node::failure::{Outcome, bail};
 use node::report::answer::Answer;
-use node::report::replicas::{ReplicaState, RoleStatus, advise_on_silence, explain_promotion};
+use node::report::replicas::{
+    ReplicaState, RoleStatus, advise_on_silence, describe_role, explain_promotion,
+};
 use node::report::size::{Size, duration, human};
 use node::report::status::SCHEMA_VERSION;
 use node::report::transfer::{ReplicaStatus, RunStatus, TransferReport};
@@ -385,7 +387,7 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
             ..
         } in &roles
         {
-            say!("{fs} is {}", role_text(*role, *received_s));
+            say!("{fs} is {}", describe_role(*role, *received_s));
             if *is_silent {
                 say!("  SILENT: {}", advise_on_silence(fs));
             }

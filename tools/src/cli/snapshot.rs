@@ -283,14 +283,13 @@ fn row(name: String, snapshot: &SnapshotStatus, now: Option<u64>) -> Vec<String>
         ..
     } = snapshot;
 
-    let is_terminal = Stream::Output.screen().is_some();
     let expires = match snapshot.expires {
         _ if snapshot.next_run == Some(NextRun::Deletes) => "at the next run".into(),
         _ if snapshot.next_run == Some(NextRun::Schedules) => "by schedule".into(),
         Some(time) => date(time),
         None if snapshot.is_scheduled => "by schedule".into(),
-        None if snapshot.is_common && is_terminal => "after a later run".into(),
-        None if snapshot.is_common => "not while common".into(),
+        None if snapshot.is_common => "after a later run".into(),
+
         None => "never".into(),
     };
     let tags = holds.iter().map(|tag| format!("hold {tag}"));

@@ -16,7 +16,6 @@ use daemon::disks::labels;
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use node::failure::{Failure, Outcome};
 use node::report::answer::{Answer as Reply, ProbeScope};
-use node::report::sentence::Wording;
 use node::report::size::human;
 use node::report::status::{
     Answer, DiskStatus, Problem, ProblemCode, SCHEMA_VERSION, Severity, Status,
@@ -138,17 +137,17 @@ pub(super) fn run(place: &DaemonChoice, args: &StatusArgs) -> Outcome<u8> {
             let mut none = NoStatus::new(&why);
             for problem in &mut none.problems {
                 if place.has_only_dev() {
-                    problem.set_what(ONLY_DEV);
-                    problem.set_action("run 'pulsar dev status' or 'pulsar dev on 1 status'");
+                    problem.what = ONLY_DEV.into();
+                    problem.action = "run 'pulsar dev status' or 'pulsar dev on 1 status'".into();
                 } else if place.is_no_node() {
                     let removal = Settings::require_not_removed(&place.config_file()).err();
-                    problem.set_what(removal.map_or_else(|| NO_NODE.into(), |why| why.message));
-                    problem.set_action(BECOME_NODE);
+                    problem.what = removal.map_or_else(|| NO_NODE.into(), |why| why.message);
+                    problem.action = BECOME_NODE.into();
                 } else if let Ok(settings) = Settings::load(&place.config_file())
                     && let Err(refusal) = daemon::clones::check(&settings.state_dir)
                 {
-                    problem.set_what(refusal.message);
-                    problem.set_action("otherwise leave pulsard off on this machine");
+                    problem.what = refusal.message;
+                    problem.action = "otherwise leave pulsard off on this machine".into();
                 }
             }
             if matches!(why, NoAnswer::NotRunning(..) | NoAnswer::Starting)
@@ -172,7 +171,7 @@ pub(super) fn run(place: &DaemonChoice, args: &StatusArgs) -> Outcome<u8> {
         let is_one_line = args.problems_only && level == Severity::Ok;
         match Stream::Output.screen().filter(|_| !is_one_line) {
             Some(screen) => print_on_screen(&text, &verdict(level, &problems), screen),
-            None => Stream::Output.print_wrapped(&text),
+            None => Stream::Output.print(&text),
         }
     }
 
@@ -198,7 +197,7 @@ fn print_on_screen(report: &str, verdict: &str, screen: Screen) {
         let answers = report.split("\n\n").next().unwrap_or_default();
         format!("{report}\n\n{answers}\n\n{verdict}")
     };
-    Stream::Output.print_wrapped(&text);
+    Stream::Output.print(&text);
 }
 
 /// The node's name and address. For a node of `pulsar dev`, this enters the network that has it.
@@ -241,14 +240,11 @@ fn listed<T: Serialize>(
     }
 
     if !status.current {
-        let mut warning = format!(
+        let warning = format!(
             "this node is {}; this is its last known state",
             status.absence()
         );
-        if Stream::Errors.wording() == Wording::Released {
-            warning += &format!(", from epoch {}", status.epoch);
-        }
-        Stream::Errors.print_wrapped(&warning);
+        Stream::Errors.print(&warning);
     }
 
     table_with(Narrow::without(&["UUID"]), heads, rows);

@@ -482,7 +482,7 @@ impl Dev {
 
         say!();
         match best {
-            Some(status) => Stream::Output.print_wrapped(&render(status, false)),
+            Some(status) => Stream::Output.print(&render(status, false)),
             None => say!(
                 "no daemon answers; logs are in {}",
                 self.dir.join("state/n*/data/pulsard.log").display()

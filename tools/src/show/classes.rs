@@ -21,7 +21,7 @@ pub(super) fn space_lines(status: &Status) -> Vec<String> {
             class.class, class.disks
         ));
         if let Some(answer) = &class.can_heal_node {
-            let answer = colour(answer.level, &Stream::Output.choose(answer.sentence()));
+            let answer = colour(answer.level, &answer.text);
             lines.push(format!("    could this class heal a lost node?  {answer}"));
         }
     }

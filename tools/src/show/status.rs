@@ -90,8 +90,7 @@ pub(crate) fn colour(level: Severity, text: &str) -> String {
 }
 
 fn answer_line(question: &str, answer: &Answer) -> String {
-    let text = Stream::Output.choose(answer.sentence());
-    format!("{question:<23}  {}", colour(answer.level, &text))
+    format!("{question:<23}  {}", colour(answer.level, &answer.text))
 }
 
 pub(crate) fn answers(safe: &Answer, lose: &Answer, writes: &Answer) -> Vec<String> {
@@ -124,11 +123,9 @@ pub(crate) fn role_of(node: &NodeStatus) -> Option<&'static str> {
 
 pub(crate) fn problem_lines(problems: &[Problem]) -> Vec<String> {
     let lines = |p: &Problem| {
-        let what = Stream::Output.choose(p.what_sentence());
-        let action = Stream::Output.choose(p.action_sentence());
         [
-            format!("\n{}  [{}]", colour(p.level, &what), p.code_name()),
-            format!("  to do: {action}"),
+            format!("\n{}  [{}]", colour(p.level, &p.what), p.code_name()),
+            format!("  to do: {}", p.action),
         ]
     };
     problems.iter().flat_map(lines).collect()
@@ -153,14 +150,6 @@ pub(crate) fn verdict(level: Severity, problems: &[Problem]) -> String {
     colour(level, &text)
 }
 
-/// The role of a file system. A promotion lasts for good, so a terminal names only its result.
-pub(crate) fn role_text(role: Role, received_s: Option<u64>) -> String {
-    if role == Role::Promoted && Stream::Output.screen().is_some() {
-        return "writable, and no longer a replica".into();
-    }
-    describe_role(role, received_s)
-}
-
 pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     if problems_only && status.worst() == Severity::Ok {
         return ALL_IS_WELL.into();
@@ -180,8 +169,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     }
 
     for note in &status.notes {
-        let what = Stream::Output.choose(note.what_sentence());
-        let action = Stream::Output.choose(note.action_sentence());
+        let Problem { what, action, .. } = note;
         lines.push(format!("\nnote: {what}  [{}]", note.code_name()));
         lines.push(format!("  {action}"));
     }
@@ -638,7 +626,7 @@ fn snapshots_line(summary: &SnapshotSummary) -> Option<String> {
         snapshots,
         schedule,
         scoped,
-        role.map(|role| role_text(role, *received_s)),
+        role.map(|role| describe_role(role, *received_s)),
     ]
     .into_iter()
     .flatten()

@@ -4,8 +4,6 @@
 
 use super::fit;
 use console::Term;
-use node::report::phrases::rephrase;
-use node::report::sentence::{Sentence, Wording};
 use std::io::Write;
 
 #[derive(Clone, Copy, Debug)]
@@ -34,14 +32,7 @@ impl Stream {
         })
     }
 
-    /// Gives a message the manual's words on a terminal, and wraps it there.
-    pub(crate) fn fit(self, text: &str) -> String {
-        match self.wording() {
-            Wording::Plain => self.wrap(&rephrase(text)),
-            Wording::Released => text.into(),
-        }
-    }
-
+    /// Wraps a text to the width of a terminal.
     pub(crate) fn wrap(self, text: &str) -> String {
         match self.screen() {
             Some(screen) => fit::wrap(text, screen.columns),
@@ -49,25 +40,8 @@ impl Stream {
         }
     }
 
-    pub(crate) fn wording(self) -> Wording {
-        match self.screen() {
-            Some(_) => Wording::Plain,
-            None => Wording::Released,
-        }
-    }
-
-    /// The form of a sentence of the status that suits this stream.
-    pub(crate) fn choose(self, sentence: Sentence) -> String {
-        self.wording().pick(sentence.released, sentence.plain)
-    }
-
-    /// Prints a text that has its final words, such as the status.
-    pub(crate) fn print_wrapped(self, text: &str) {
-        self.print_verbatim(&self.wrap(text));
-    }
-
     pub(crate) fn print(self, text: &str) {
-        self.print_verbatim(&self.fit(text));
+        self.print_verbatim(&self.wrap(text));
     }
 
     /// Prints a line, and ignores a closed pipe.

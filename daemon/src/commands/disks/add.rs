@@ -102,8 +102,8 @@ impl Commands {
         let class = self.node.describe_class(&uuid);
         let path = wanted.path.display();
         Ok(format!(
-            "{path} ({size}) is now part of the cluster. Pooled file systems use it at once, and \
-             'pulsar fs grow NAME' gives its space to a reserved one{class}"
+            "{path} ({size}) is now part of the cluster. File systems use it at once, unless \
+             they have a fixed size{class}"
         ))
     }
 
@@ -135,7 +135,7 @@ impl Commands {
         let mut why_no_front = None;
         let uuid = match added {
             Some(label) if new.ssd.is_some() && label.back().is_none() => bail!(
-                "{} is already a disk of this node; omit --fast, and run 'pulsar disk front' \
+                "{} is already a disk of this node; omit --front, and run 'pulsar disk front' \
                  afterwards",
                 wanted.path.display()
             ),

@@ -116,11 +116,11 @@ impl Commands {
     /// Finds the SSD with a disk's front. `None` if the disk needs none, or the SSD is open here.
     async fn ssd_for(&self, label: &Identity, named: Option<&Path>) -> Outcome<Option<PathBuf>> {
         if label.is_ssd() {
-            bail!("it is an SSD with fronts; adopt each of its disks, and name it with --fast");
+            bail!("it is an SSD with fronts; adopt each of its disks, and name it with --front");
         }
         let Some(back) = label.back() else {
             if named.is_some() {
-                bail!("it has no front; omit --fast, and run 'pulsar disk front' afterwards");
+                bail!("it has no front; omit --front, and run 'pulsar disk front' afterwards");
             }
             return Ok(None);
         };
@@ -141,7 +141,7 @@ impl Commands {
 
         let likely = named.map(Path::to_path_buf);
         let Some((path, _)) = labels::find(back.cluster, back.ssd, likely).await else {
-            bail!("its log and tags lie on an SSD; connect that too, and name it with --fast");
+            bail!("its log and tags lie on an SSD; connect that too, and name it with --front");
         };
         Ok(Some(prepare::stable_name(&path)))
     }

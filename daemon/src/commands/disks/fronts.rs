@@ -178,7 +178,7 @@ impl Commands {
         let Some(named) = backs.iter().find(|back| back.id == id) else {
             bail!(
                 "{id} has no front, or its own device does not answer; run 'pulsar disk replace \
-                 {id} PATH', with --fast for a front"
+                 {id} PATH', with --front for a front"
             );
         };
         let failed = named.label.ssd;

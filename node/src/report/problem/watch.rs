@@ -184,7 +184,8 @@ impl Tracked {
     fn mark_as_recurring(&mut self) {
         self.lasting.is_recurring = true;
         let problem = &mut self.lasting.problem;
-        problem.extend_what(RECURRING);
+        problem.is_recurring = true;
+        problem.what += RECURRING;
         if let Some(what) = &mut problem.public_what {
             what.push_str(RECURRING);
         }

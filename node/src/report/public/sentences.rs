@@ -4,7 +4,6 @@
 
 use crate::report::events::{Event, Kind};
 use crate::report::problem::{Problem, ProblemCode, RECURRING};
-use crate::report::sentence::Sentence;
 
 /// Stands in for the private part of a sentence.
 pub(super) const ASK_AS_ROOT: &str = "'pulsar status' as root says more";
@@ -171,55 +170,52 @@ pub fn problem(whole: &Problem) -> Problem {
         return problem;
     }
 
-    let what = problem.what_sentence();
-    let before = |mark| Sentence::worded(|wording| cut(what.text(wording), mark, ASK_AS_ROOT));
+    let what = problem.what.clone();
+    let before = |mark| cut(&what, mark, ASK_AS_ROOT);
     let place = |name: Option<&String>| name.cloned().unwrap_or_default();
     let public_what = match problem.code() {
         Some(code) if QUOTING.contains(&code) => before(Some(": ")),
         Some(ProblemCode::RepairPending) => before(Some(" (")),
         Some(ProblemCode::NfsDelegations) => {
             let node = place(problem.subject.nodes.first());
-            format!("node {node} exports files over NFS while leases are on").into()
+            format!("node {node} exports files over NFS while leases are on")
         }
         Some(ProblemCode::SnapshotsPaused) => {
             problem.subject.item = None;
             let fs = place(problem.subject.fs.as_ref());
-            format!("file system {fs} gets no scheduled snapshots of some directories").into()
+            format!("file system {fs} gets no scheduled snapshots of some directories")
         }
         _ => {
             problem.subject.item = None;
-            problem.set_action(format!("run 'pulsar explain {}'", problem.code_name()));
-            outline(&problem).into()
+            problem.action = format!("run 'pulsar explain {}'", problem.code_name());
+            outline(&problem)
         }
     };
-    problem.set_what(public_what);
-    if whole.what.ends_with(RECURRING) && !problem.what.ends_with(RECURRING) {
-        problem.extend_what(RECURRING);
+    problem.what = public_what;
+    if problem.is_recurring && problem.what != what {
+        problem.what += RECURRING;
     }
 
     // The remedy for NFS has only a path of the system.
     if problem.action.contains('/') && !problem.is(ProblemCode::NfsDelegations) {
-        problem.set_action("'pulsar status' as root says what to do");
+        problem.action = "'pulsar status' as root says what to do".into();
     }
     problem
 }
 
 /// An event as all users may see it.
 pub fn event(mut event: Event) -> Event {
-    let whole = event.sentence();
-    let before = |mark| Sentence::worded(|wording| cut(whole.text(wording), mark, ASK_FOR_EVENTS));
     if let Some(about) = &mut event.problem {
         let public = problem(&about.problem);
-        let is_same = public.what_sentence() == about.problem.what_sentence();
-        let opening = if event.bad { "" } else { "resolved: " };
-        let what = public.what_sentence();
-        let code = public.code_name();
-        let text = Sentence::worded(|wording| format!("{opening}{} [{code}]", what.text(wording)));
+        if public.what != about.problem.what {
+            let opening = if event.bad { "" } else { "resolved: " };
+            event.text = format!("{opening}{} [{}]", public.what, public.code_name());
+        }
         about.problem = public;
-        event.set_text(if is_same { whole } else { text });
         return event;
     }
 
+    let before = |mark| cut(&event.text, mark, ASK_FOR_EVENTS);
     let text = match event.kind {
         Kind::Epoch
         | Kind::Recovered
@@ -236,14 +232,15 @@ pub fn event(mut event: Event) -> Event {
         | Kind::CopyInSync
         | Kind::FsMade
         | Kind::Healing => return event,
-        Kind::Lost => Sentence::from(
+        Kind::Lost => String::from(
             "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar \
              events' as root on this node",
         ),
-        Kind::Task if event.bad => Sentence::worded(|wording| {
-            let collector = wording.pick("the collector", "garbage collection");
-            format!("a scrub, {collector} or a replication found a problem; {ASK_FOR_EVENTS}")
-        }),
+        Kind::Task if event.bad => {
+            format!(
+                "a scrub, garbage collection or a replication found a problem; {ASK_FOR_EVENTS}"
+            )
+        }
         Kind::Task | Kind::Repair | Kind::Space | Kind::Mount | Kind::Stall | Kind::Daemon => {
             before(None)
         }
@@ -252,9 +249,9 @@ pub fn event(mut event: Event) -> Event {
         | Kind::MemberReplaced
         | Kind::CheckpointFailed
         | Kind::Volume => before(Some(": ")),
-        _ => Sentence::from(format!("something has happened; {ASK_FOR_EVENTS}")),
+        _ => format!("something has happened; {ASK_FOR_EVENTS}"),
     };
-    event.set_text(text);
+    event.text = text;
     event
 }
 

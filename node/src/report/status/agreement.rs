@@ -91,10 +91,8 @@ fn explain_cut_off(status: &mut Status, why: &str, faulty: &str) {
     for problem in &mut status.problems {
         if problem.is(ProblemCode::CutOff) {
             let node = &status.node;
-            problem.set_what(format!(
-                "node {node} stays outside the cluster, because {why}"
-            ));
-            problem.set_action(format!("repair {faulty}; this node then rejoins by itself"));
+            problem.what = format!("node {node} stays outside the cluster, because {why}");
+            problem.action = format!("repair {faulty}; this node then rejoins by itself");
         }
     }
 }
@@ -104,8 +102,8 @@ fn explain_down(problems: &mut [Problem], config: &Config, node: NodeId) {
     let place = place(config, node);
     for problem in problems {
         if is_down(problem, config, node) {
-            problem.set_what(format!("node {place} runs, but stays outside the cluster"));
-            problem.set_action("repair its paths; the node then rejoins by itself");
+            problem.what = format!("node {place} runs, but stays outside the cluster");
+            problem.action = "repair its paths; the node then rejoins by itself".into();
         }
     }
 }

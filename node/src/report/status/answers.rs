@@ -2,7 +2,6 @@
 //! could the cluster heal.
 
 use super::{Answer, Facts, Severity, answer, good_nodes, layer_name, list, node_name, voters};
-use crate::report::sentence::Sentence;
 use cluster::config::{Config, MemberState};
 use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
@@ -28,11 +27,7 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
         let waits = list(BTreeSet::from_iter(
             nodes.map(|node| node_name(config, node)),
         ));
-        let share = format!(" ({} of {all} mirrors)", lost.len());
-        let text = Sentence::worded(|wording| {
-            let share = wording.pick(share.as_str(), "");
-            format!("part of it cannot be reached{share}: its newest copy is on {waits}")
-        });
+        let text = format!("part of it cannot be reached: its newest copy is on {waits}");
         return answer(Severity::Bad, text);
     }
 
@@ -43,13 +38,7 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
     }
 
     if !thin.is_empty() {
-        let text = Sentence::new(
-            format!(
-                "yes, but {} of {all} mirrors have fewer copies than requested",
-                thin.len()
-            ),
-            "yes, but some data has fewer copies than requested",
-        );
+        let text = "yes, but some data has fewer copies than requested";
         return answer(Severity::Warning, text);
     }
 
@@ -141,11 +130,7 @@ fn none_of(kind: &str, names: impl Iterator<Item = String>) -> String {
 
 pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> Answer {
     if !lost.is_empty() {
-        let all = view.config.mirrors.len();
-        let text = Sentence::new(
-            format!("not to {} of {all} mirrors: those writes wait", lost.len()),
-            "not to that part: those writes wait",
-        );
+        let text = "not to that part: those writes wait";
         return answer(Severity::Bad, text);
     }
 
@@ -167,16 +152,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
     }
 
     if view.recovered < Layer::Sld {
-        let done = if view.recovered == Layer::None {
-            "nothing"
-        } else {
-            layer_name(view.recovered)
-        };
-        let epoch = view.config.epoch.0;
-        let text = Sentence::new(
-            format!("in a moment: epoch {epoch} is recovering (done so far: {done})"),
-            "in a moment: the cluster is recovering from a change",
-        );
+        let text = "in a moment: the cluster is recovering from a change";
         return answer(Severity::Warning, text);
     }
 

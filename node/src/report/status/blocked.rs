@@ -74,7 +74,7 @@ impl BlockedStatus {
     /// Processes come and go, so only a unit gets an identity of its own.
     fn as_member_of(&self, all: &Problem) -> Problem {
         let Some(unit) = self.unit.as_ref().filter(|unit| unit.ends_with(".service")) else {
-            return all.member(all.what_sentence());
+            return all.member(all.what.clone());
         };
         let BlockedStatus {
             node, fs, reason, ..

@@ -3,7 +3,6 @@
 use super::{
     Answer, BLOCK, Facts, Problem, ProblemCode, Severity, Status, answer, list, node_name,
 };
-use crate::report::sentence::{Sentence, Wording};
 use crate::report::size::human;
 use cluster::config::{Class, Config, Part, Purpose};
 use serde::{Deserialize, Serialize};
@@ -31,12 +30,12 @@ fn fs_name(config: &Config, part: Part) -> &str {
 }
 
 /// The name of a part in a message.
-pub(crate) fn part_name(config: &Config, part: Part, wording: Wording) -> String {
+pub(crate) fn part_name(config: &Config, part: Part) -> String {
     let name = fs_name(config, part);
-    let metadata = wording.pick("structures", "metadata");
+
     match part.purpose {
         Purpose::Data => format!("file system {name}"),
-        Purpose::Structures => format!("the {metadata} of file system {name}"),
+        Purpose::Structures => format!("the metadata of file system {name}"),
     }
 }
 
@@ -67,13 +66,10 @@ pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
         if config.separates_structures(*fs) && config.space_promised_to(Part::structures(*fs)) == 0
         {
             let name = &info.name;
-            let what = Sentence::worded(|wording| {
-                let space = wording.pick("mirrors for its structures", "space for its metadata");
-                format!(
-                    "file system {name} can get no more {space}, so further inodes may lie among \
-                     its data"
-                )
-            });
+            let what = format!(
+                "file system {name} can get no more space for its metadata, so further inodes may \
+                 lie among its data"
+            );
             let action =
                 format!("raise its limit ('pulsar fs set {name} limit=SIZE'), or add disks");
             status.raise(Problem::new(ProblemCode::StructuresFull, what, action).of_fs(name));
@@ -99,10 +95,8 @@ fn can_heal(config: &Config, facts: &Facts, class: Class) -> Option<Answer> {
         } else if names.is_empty() {
             answer(Severity::Ok, "yes, any one")
         } else {
-            let text = Sentence::new(
-                format!("no, not {names}: the other nodes lack room in this class"),
-                format!("no, this class lacks room for the copies of any of these nodes: {names}"),
-            );
+            let text =
+                format!("no, this class lacks room for the copies of any of these nodes: {names}");
             answer(Severity::Warning, text)
         },
     )
@@ -121,12 +115,8 @@ fn describe_misplaced(
     };
     let fs = fs_name(config, part);
     let size = human(blocks * BLOCK);
-    let copies = |state: &str| {
-        Sentence::worded(|wording| {
-            let name = part_name(config, part, wording);
-            format!("{size} of the copies of {name} {state}")
-        })
-    };
+    let name = part_name(config, part);
+    let copies = |state: &str| format!("{size} of the copies of {name} {state}");
     let (code, item) = match part.purpose {
         Purpose::Data => (ProblemCode::CopiesMisplaced, "data"),
         Purpose::Structures => (ProblemCode::StructuresSpilled, "metadata"),

@@ -122,7 +122,7 @@ fn name_drives(problem: &mut Problem, config: &Config, inventory: &Inventory) {
         drives.push("'pulsar disk list' has the others".into());
     }
     if !drives.is_empty() {
-        problem.extend_what(&format!(" ({})", drives.join("; ")));
+        problem.what += &format!(" ({})", drives.join("; "));
     }
 }
 

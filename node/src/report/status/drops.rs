@@ -1,7 +1,6 @@
 //! Reports the copies that should go, but stay for a comparison or for the sake of lost blocks.
 
 use super::{Problem, ProblemCode, list, node_name};
-use crate::report::sentence::{Sentence, Wording};
 use crate::report::size::human;
 use cluster::config::{BlockSpan, DiskHealth, MemberState};
 use cluster::{BLOCK_SIZE, BlockNo, Config, DiskId, MirrorId, NodeId, VecSet};
@@ -44,20 +43,20 @@ pub(super) fn checking(drops: &[PendingDrop]) -> Option<Problem> {
 }
 
 /// Says how to end the wait for an absent disk.
-fn way_out(config: &Config, disk: DiskId, node: NodeId, wording: Wording) -> String {
+fn way_out(config: &Config, disk: DiskId, node: NodeId) -> String {
     let name = node_name(config, node);
-    let run = wording.pick("give it up with", "run");
+
     if !config.up().contains(&node) {
-        format!("start {name}; if it is lost for good, {run} 'pulsar node remove {name}'")
+        format!("start {name}; if it is lost for good, run 'pulsar node remove {name}'")
     } else if config.stays(disk) {
         format!(
-            "bring {disk} back; if it is lost for good, {run} 'pulsar disk replace {disk} PATH' or \
+            "bring {disk} back; if it is lost for good, run 'pulsar disk replace {disk} PATH' or \
              'pulsar disk remove {disk}'"
         )
     } else {
         format!(
             "bring {disk} back; if it is lost for good, end its removal or drain with --cancel, \
-             and then {run} 'pulsar disk remove {disk}'"
+             and then run 'pulsar disk remove {disk}'"
         )
     }
 }
@@ -77,7 +76,7 @@ pub(crate) fn absent_target(config: &Config, mirrors: &VecSet<MirrorId>) -> Opti
     Some(format!(
         "the move waits for the absent {disk} on {}: {}",
         node_name(config, node),
-        way_out(config, disk, node, Wording::Released)
+        way_out(config, disk, node)
     ))
 }
 
@@ -110,11 +109,9 @@ fn waiting_for_worn_disks(drops: &[PendingDrop]) -> Option<Problem> {
     let mut problem = Problem::new(ProblemCode::MoveWaits, what, way_to_replace(first));
     // An absent disk has a problem of its own, but a worn one may have only this.
     for disk in &worn {
-        let mut member = problem
-            .member(problem.what_sentence())
-            .naming_disks([*disk]);
+        let mut member = problem.member(problem.what.clone()).naming_disks([*disk]);
         member.subject.disk = Some(*disk);
-        member.set_action(way_to_replace(*disk));
+        member.action = way_to_replace(*disk);
         problem.members.push(member);
     }
     Some(problem.naming_disks(&going | &worn))
@@ -131,7 +128,7 @@ fn waiting_for_absent_disks(config: &Config, drops: &[PendingDrop]) -> Option<Pr
     }
 
     let &(disk, node) = absent.first()?;
-    let action = Sentence::worded(|wording| way_out(config, disk, node, wording));
+    let action = way_out(config, disk, node);
     let disks = Vec::from_iter(
         going
             .iter()

@@ -2,7 +2,6 @@
 
 use super::{Problem, ProblemCode};
 use crate::report::losses::{Cause, Loss};
-use crate::report::sentence::Sentence;
 
 /// The problem that stands for a node's last loss. All users can read it, so it names no file.
 pub(super) fn problem(loss: &Loss) -> Problem {
@@ -22,7 +21,7 @@ pub(super) fn problem(loss: &Loss) -> Problem {
         "'pulsar losses' lists the files and the barred programs; check them, and then run 'pulsar \
          losses ack'"
     };
-    let what = Sentence::worded(|wording| loss.dated(wording));
+    let what = loss.to_string();
     let mut problem = Problem::new(ProblemCode::DataLost, what, action).of_node(&loss.node);
     problem.subject.fs.clone_from(&loss.fs);
     problem.happened_s = Some(loss.time_ms / 1000);

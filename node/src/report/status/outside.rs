@@ -3,7 +3,6 @@
 
 use super::{Problem, ProblemCode, Severity, Status, answer, list};
 use crate::report::problem::WithoutQuorum;
-use crate::report::sentence::Sentence;
 use cluster::config::{Config, Level};
 use cluster::node::{ColdStart, Findings, LostState, Obstacle};
 
@@ -64,7 +63,7 @@ pub(super) fn describe(
     };
 
     let safe = format!("unknown: this node is {state}. Below is its last known state");
-    let safe = Sentence::new(format!("{safe}, from epoch {}", status.epoch), safe);
+
     status.data_safe = answer(Severity::Unknown, safe);
     status.can_lose_node = answer(Severity::Unknown, "unknown: ask a node in the majority");
     status.writes_accepted = answer(Severity::Bad, writes);
@@ -75,10 +74,10 @@ pub(super) fn describe(
 pub(super) fn blame_system_disk(status: &mut Status) {
     for problem in &mut status.problems {
         if problem.is(ProblemCode::CutOff) {
-            problem.set_action(
+            problem.action =
                 "solve cannot_save first: this node stays out until it can save, and then rejoins \
-                 by itself",
-            );
+                 by itself"
+                    .into();
         }
     }
 }
@@ -177,7 +176,7 @@ fn state_lost(
         "on {newest}, run 'pulsar stop', 'pulsar recover --accept-loss' and 'pulsar start'; the \
          others then rejoin"
     );
-    let (what, action): (String, Sentence) = match obstacle {
+    let (what, action): (String, String) = match obstacle {
         Obstacle::Unknown => (
             "this node has lost its raft.redb, and no majority has readmitted it".into(),
             "run 'pulsar status' on a node with disks; if all is well there, check the network \
@@ -190,19 +189,18 @@ fn state_lost(
                 "start pulsard on {}, and check the network; only if that is \
                  impossible and no majority runs elsewhere: {recover}",
                 list(nodes)
-            )
-            .into(),
+            ),
         ),
         Obstacle::Stores(nodes) => (
             format!(
                 "{cause}, and the cluster cannot continue with that of {}",
                 list(nodes)
             ),
-            recover.into(),
+            recover,
         ),
         Obstacle::DisksDiffer => (
             format!("{cause}, and the disks do not all carry the same configuration"),
-            recover.into(),
+            recover,
         ),
     };
 

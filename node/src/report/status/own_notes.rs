@@ -20,7 +20,7 @@ pub(super) fn add_notes(config: &Config, facts: &Facts, out: &mut Vec<Problem>) 
             note.members = vec![note.clone()];
         }
         let mut note = note.of_nodes(config, nodes);
-        note.extend_what(&format!(" (on {})", list(&note.subject.nodes)));
+        note.what += &format!(" (on {})", list(&note.subject.nodes));
         out.push(note);
     }
 }

@@ -6,7 +6,6 @@ use super::{
 use crate::admin::departures::require_replaceable;
 use crate::admin::sole_copies::{can_give_up, has_only_stranded};
 use crate::report::outdated_copies::whole_fallback;
-use crate::report::sentence::{Sentence, Wording};
 use cluster::config::{Applied, Config, DiskHealth, Drainee, MemberState, MirrorInfo, Need};
 use cluster::{DiskId, MirrorId, NodeId, VecSet, View, planner};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,13 +77,11 @@ fn of_ssds(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
             "the SSD {ssd} of node {node} has failed, hangs or is missing, and with it {}",
             list(disks.iter().map(ToString::to_string))
         );
-        let action = Sentence::worded(|wording| {
-            format!(
-                "if only its connection was at fault, repair that, and run 'pulsar restart' on \
-                 {node}; otherwise insert a new SSD, and run {}",
-                way_to_replace_ssd(config, &disks, wording)
-            )
-        });
+        let action = format!(
+            "if only its connection was at fault, repair that, and run 'pulsar restart' on \
+             {node}; otherwise insert a new SSD, and run {}",
+            way_to_replace_ssd(config, &disks)
+        );
         let problem = Problem::new(ProblemCode::SsdFailed, what, action);
         out.push(problem.of_device(config, id, ssd).naming_disks(disks));
     }
@@ -108,7 +105,7 @@ fn of_absent_disk(config: &Config, facts: &Facts, id: DiskId) -> Problem {
         DiskHealth::Missing => ProblemCode::DiskMissing,
         _ => ProblemCode::DiskFaulted,
     };
-    let replace = |wording| way_to_replace(config, facts, id, wording);
+    let replace = way_to_replace(config, facts, id);
 
     let mut lost_fronts = facts.hardware.values().flat_map(|node| &node.lost_fronts);
     if lost_fronts.any(|(lost, _)| *lost == id) {
@@ -121,14 +118,11 @@ fn of_absent_disk(config: &Config, facts: &Facts, id: DiskId) -> Problem {
         Problem::new(code, what, action)
     } else if code == ProblemCode::DiskFaulted {
         let what = format!("{place} failed; the cluster no longer uses it");
-        let action = Sentence::worded(|wording| {
-            format!(
-                "if a cable or the controller was at fault, repair it and restart pulsard there: \
-                 the cluster then updates the disk and uses it again; if the disk is broken, \
-                 insert a new one and run {} on that node",
-                replace(wording)
-            )
-        });
+        let action = format!(
+            "if a cable or the controller was at fault, repair it and restart pulsard there: \
+             the cluster then updates the disk and uses it again; if the disk is broken, insert \
+             a new one and run {replace} on that node"
+        );
         Problem::new(code, what, action)
     } else if code == ProblemCode::DiskSilent {
         let what = format!(
@@ -142,10 +136,7 @@ fn of_absent_disk(config: &Config, facts: &Facts, id: DiskId) -> Problem {
         };
         let then = "the cluster uses the disk again once it responds, after a pause if it has \
                     dropped out before";
-        let action = Sentence::worded(|wording| {
-            let replace = replace(wording);
-            format!("{check} there; {then}; if the disk is lost, run {replace}")
-        });
+        let action = format!("{check} there; {then}; if the disk is lost, run {replace}");
         Problem::new(code, what, action)
     } else {
         let what = format!(
@@ -154,9 +145,7 @@ fn of_absent_disk(config: &Config, facts: &Facts, id: DiskId) -> Problem {
         let connect = "connect the disk or correct its path in the configuration file, then \
                        restart pulsard there; if that file lacks the disk, run 'pulsar disk adopt \
                        PATH' there";
-        let action = Sentence::worded(|wording| {
-            format!("{connect}; if the disk is lost, run {}", replace(wording))
-        });
+        let action = format!("{connect}; if the disk is lost, run {replace}");
         Problem::new(code, what, action)
     }
 }
@@ -180,25 +169,22 @@ fn of_unopened_disks(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
         // The error advises `disk add`, which is wrong for a disk that the cluster already has.
         let why = match absent_disk {
             Some(disk) if *why == mirror::OpenError::NotPulsar.to_string() => {
-                Sentence::from(format!("disk {disk} was there, but now no label is found"))
+                format!("disk {disk} was there, but now no label is found")
             }
-            _ => Sentence::quoting(why),
+            _ => why.clone(),
         };
-        let what = Sentence::worded(|wording| {
-            format!("node {name} cannot use disk {path}: {}", why.text(wording))
-        });
+        let what = format!("node {name} cannot use disk {path}: {why}");
 
         let hardware = facts.hardware.get(node);
         let mut lost_fronts = hardware.into_iter().flat_map(|found| &found.lost_fronts);
         let had_fronts = lost_fronts.any(|(_, ssd)| ssd == path);
         let check = "check the device and its path in the configuration file, then restart pulsard \
                      there; if you have replaced or removed the device, delete its entry first";
-        let action: Sentence = if had_fronts {
+        let action = if had_fronts {
             "this path had the SSD with the fronts, so do not add it as a disk; see ssd_failed"
                 .into()
         } else if let Some(disk) = absent_disk {
-            let plain = format!("repair or replace disk {disk}, as the problem of that disk says");
-            Sentence::new(check, plain)
+            format!("repair or replace disk {disk}, as the problem of that disk says")
         } else {
             check.into()
         };
@@ -210,7 +196,7 @@ fn of_unopened_disks(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
 }
 
 /// The command that replaces a lost disk, or the way around it if it would refuse.
-fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, wording: Wording) -> String {
+fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId) -> String {
     let front = facts.disks.get(&disk.0).and_then(|own| own.front.as_ref());
     let mut replace = format!("'pulsar disk replace {disk} PATH'");
     // Either half may be the one that hangs.
@@ -224,9 +210,7 @@ fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, wording: Wording
     }
 
     let front = front.or_else(|| facts.inventory.ssd_of(&config.disks[&disk].uuid));
-    let flag = wording.pick("--fast", "--front");
-    let fast = front.map_or_else(String::new, |ssd| format!(" {flag} {ssd}"));
-    let discards = wording.pick("gives up", "discards");
+    let front = front.map_or_else(String::new, |ssd| format!(" --front {ssd}"));
     match config.most_needed(disk).map(|copy| copy.need) {
         None => replace,
         Some(Need::Fallback) if whole_fallback(config, disk).is_none() => replace,
@@ -235,14 +219,14 @@ fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, wording: Wording
             format!("{replace} (after you have solved no_current_copy)")
         }
         Some(Need::Uncompared | Need::Ahead | Need::LastCurrent) => format!(
-            "'pulsar disk remove {disk} --accept-loss', which {discards} the writes that \
-             only {disk} has, and then 'pulsar disk add PATH{fast}'"
+            "'pulsar disk remove {disk} --accept-loss', which discards the writes that \
+             only {disk} has, and then 'pulsar disk add PATH{front}'"
         ),
     }
 }
 
 /// `replace-ssd` refuses while the cluster needs a copy on any of the SSD's disks.
-fn way_to_replace_ssd(config: &Config, disks: &[DiskId], wording: Wording) -> String {
+fn way_to_replace_ssd(config: &Config, disks: &[DiskId]) -> String {
     let replace = format!("'pulsar disk replace-ssd {} PATH' there", disks[0]);
     let needed = disks.iter().filter_map(|disk| config.most_needed(*disk));
     let Some(copy) = needed.max_by_key(|copy| copy.need) else {
@@ -253,11 +237,9 @@ fn way_to_replace_ssd(config: &Config, disks: &[DiskId], wording: Wording) -> St
     }
 
     let disk = copy.disk;
-    let discards = wording.pick("gives up", "discards");
-    let flag = wording.pick("--fast", "--front");
     format!(
-        "'pulsar disk remove {disk} --accept-loss', which {discards} the writes that only \
-         {disk} has; then run 'pulsar disk add PATH --overwrite {flag} SSD' there with the device \
+        "'pulsar disk remove {disk} --accept-loss', which discards the writes that only \
+         {disk} has; then run 'pulsar disk add PATH --overwrite --front SSD' there with the device \
          of {disk}, and see 'pulsar status' again"
     )
 }
@@ -535,16 +517,8 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], out: &mut 
     }
 
     for (rescue, mirrors) in by_rescue {
-        let which = if let [only] = &mirrors[..] {
-            format!("mirror {only}")
-        } else {
-            format!("{} mirrors", mirrors.len())
-        };
         let intact = super::healing::intact_parts(config, &mirrors);
-        let what = Sentence::worded(|wording| {
-            let which = wording.pick(which.as_str(), "some data");
-            format!("no current copy of {which} can be reached{intact}")
-        });
+        let what = format!("no current copy of some data can be reached{intact}");
         let problem = Problem::new(ProblemCode::NoCurrentCopy, what, rescue.action);
         out.push(
             problem
@@ -663,23 +637,23 @@ mod tests {
         let mut facts = Facts::default();
         facts.disks.entry(1).or_default().front = Some("/dev/nvme0n1".into());
 
-        let advice = way_to_replace(&config, &facts, DiskId(1), Wording::Released);
-        assert!(advice.ends_with("PATH --fast /dev/nvme0n1'"), "{advice}");
+        let advice = way_to_replace(&config, &facts, DiskId(1));
+        assert!(advice.ends_with("PATH --front /dev/nvme0n1'"), "{advice}");
     }
 
     #[test]
     fn advice_for_an_ssd_respects_last_copies() {
         let mut config = three();
         config.apply(&Command::DiskMissing { disk: DiskId(2) });
-        let advice = way_to_replace_ssd(&config, &[DiskId(2)], Wording::Released);
+        let advice = way_to_replace_ssd(&config, &[DiskId(2)]);
         assert!(advice.ends_with("replace-ssd d2 PATH' there"), "{advice}");
 
         config.apply(&Command::DiskMissing { disk: DiskId(1) });
-        let advice = way_to_replace_ssd(&config, &[DiskId(2)], Wording::Released);
+        let advice = way_to_replace_ssd(&config, &[DiskId(2)]);
         assert!(advice.contains("no_current_copy"), "{advice}");
 
         config.apply(&Command::DiskFound { disk: DiskId(2) });
-        let advice = way_to_replace_ssd(&config, &[DiskId(1)], Wording::Released);
+        let advice = way_to_replace_ssd(&config, &[DiskId(1)]);
         assert!(advice.contains("remove d1 --accept-loss"), "{advice}");
     }
 

@@ -100,7 +100,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
         if config.has_unacknowledged_loss(id)
             && out.iter().all(|problem| !problem.is(ProblemCode::DataLost))
         {
-            let what = Loss::of(0, cause_of(config, id), name, Vec::new()).sentence();
+            let what = Loss::of(0, cause_of(config, id), name, Vec::new()).what();
             let action = "check its files, and then run 'pulsar losses ack'";
             out.push(Problem::new(ProblemCode::DataLost, what, action).of_fs(name));
         }

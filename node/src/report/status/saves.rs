@@ -45,7 +45,7 @@ pub(super) fn describe_standstill(status: &mut Status, config: &Config, facts: &
 
     for problem in &mut status.problems {
         if problem.is(ProblemCode::Stalled) {
-            problem.set_action(SOLVE_FIRST);
+            problem.action = SOLVE_FIRST.into();
         }
     }
 

@@ -7,7 +7,6 @@ use crate::report::replicas::{
     Health, ReplicaState, advise_on_silence, awaited_successor, explain_promotion,
     explain_stranding, is_stranded, lag, silence_s, stored_commands,
 };
-use crate::report::sentence::Sentence;
 use crate::report::size::duration;
 use crate::snapshots::schedule;
 use crate::snapshots::scopes::removal_command;
@@ -282,15 +281,15 @@ fn add_replica_problems(
                 };
                 // The cause can name files.
                 public_what = Some(format!("{copy} {FAILING} {age} {lag}; {ASK_AS_ROOT} why"));
-                cause = Some(Sentence::quoting(&why));
+                cause = Some(why);
                 (format!("{FAILING} {age} {lag}"), action)
             }
         };
 
-        let what = Sentence::worded(|wording| match &cause {
-            Some(cause) => format!("{copy} {what}: {}", cause.text(wording)),
+        let what = match cause {
+            Some(cause) => format!("{copy} {what}: {cause}"),
             None => format!("{copy} {what}"),
-        });
+        };
         let mut problem = Problem::new(ProblemCode::ReplicaLags, what, action);
         problem.public_what = public_what;
         problem.public_action = public_action;

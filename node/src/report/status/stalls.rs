@@ -14,7 +14,6 @@
 //! Excludes: taking the samples (`stalls` of the node).
 
 use super::{Problem, ProblemCode, Severity, Status, answer, layer_name, list, node_name};
-use crate::report::sentence::{Sentence, Wording};
 use cluster::config::{Config, MemberState};
 use cluster::{DiskId, FsId, Instant, Layer, MirrorId, NodeId, VecMap, VecSet};
 use sld::ObjectId;
@@ -396,11 +395,8 @@ const FOLLOW_CHAIN: &str =
     "save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
 
 /// Advice that holds only if no other problem explains the stall.
-fn last_resort(advice: &str) -> Sentence {
-    Sentence::new(
-        format!("mend the other problems first; if there is none, {advice}"),
-        format!("fix the other problems first; if there are none, {advice}"),
-    )
+fn last_resort(advice: &str) -> String {
+    format!("fix the other problems first; if there are none, {advice}")
 }
 
 impl Names<'_> {
@@ -452,7 +448,7 @@ impl Names<'_> {
         format!("the layer '{}' of {nodes}", layer_name(layer))
     }
 
-    fn advice_for_call(&self, on: Awaited) -> Sentence {
+    fn advice_for_call(&self, on: Awaited) -> String {
         let is_moving = !self.config.placement.moves.is_empty();
         match on {
             Awaited::Cause(Cause::Pool) => last_resort(AWAIT_SPACE),
@@ -466,7 +462,7 @@ impl Names<'_> {
         }
     }
 
-    fn advice(&self, stall: &Stall) -> Sentence {
+    fn advice(&self, stall: &Stall) -> String {
         match stall.waiter {
             _ if self.waits_for_outdated(stall) => CHECK_SYSTEM_DISK.into(),
             Waiter::Question(_) => "run 'pulsar status' there, and check the network".into(),
@@ -479,15 +475,13 @@ impl Names<'_> {
         }
     }
 
-    fn waiter(&self, waiter: Waiter, wording: Wording) -> String {
+    fn waiter(&self, waiter: Waiter) -> String {
         match waiter {
             Waiter::Threads => "a request of the kernel".into(),
             Waiter::Question(_) => "the status".into(),
             Waiter::Recovery => format!("the recovery of epoch {}", self.config.epoch.0),
             Waiter::DiskWrites(_) | Waiter::MirrorWrites(_) => "a write".into(),
-            Waiter::Call(_, "revoke") if wording == Wording::Plain => {
-                "the hand-over of cached data to another node".into()
-            }
+            Waiter::Call(_, "revoke") => "the hand-over of cached data to another node".into(),
             Waiter::Call(_, name) => format!("the call '{name}'"),
             Waiter::Resync => "the resync".into(),
             Waiter::Zeroing => "the zeroing of vacated space".into(),
@@ -506,13 +500,11 @@ impl Names<'_> {
         } else {
             String::new()
         };
-        let what = Sentence::worded(|wording| {
-            format!(
-                "on node {node}, {}{more} has made no progress for {seconds} s: it waits for \
+        let what = format!(
+            "on node {node}, {}{more} has made no progress for {seconds} s: it waits for \
                  {awaited}",
-                self.waiter(stall.waiter, wording)
-            )
-        });
+            self.waiter(stall.waiter)
+        );
 
         Problem::new(ProblemCode::Stalled, what, self.advice(stall))
             .with_severity(severity)

@@ -184,7 +184,7 @@ fn render_all(report: TopReport, must_fit: bool) -> String {
         screen => (render(&layers, screen), programs.lines(screen)),
     };
 
-    let mut lines = vec![Stream::Output.fit(&text)];
+    let mut lines = vec![Stream::Output.wrap(&text)];
     lines.extend(below);
     lines.join("\n")
 }

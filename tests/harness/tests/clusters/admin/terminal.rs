@@ -33,7 +33,7 @@ mkdir n1/$long; pulsar quota set ./n1/$long --size 1M; pulsar snapshot create de
 at 80 'quota ls'; grep -A 1 "^dev  /$long$" said | grep '^  .* 1.0 MiB'
 at 80 'snapshot ls'; grep '^dev@from.*ago.*never$' said; lacks 'TAKEN|taken|HELD'
 at 80 'disk ls'; lacks 'UUID|uuid'
-at 80 events; grep 'n1 is up$' said; pulsar events | grep 'n1 is up (incarnation'
+at 80 events; grep 'n1 is up$' said; pulsar events | grep 'n1 is up$'
 
 for noun in node fs volume token ha kv troupe; do pulsar $noun ls; done
 for task in scrub gc; do pulsar $task | grep "^$task: idle"; done
@@ -77,12 +77,12 @@ piped() { until pulsar status | grep -E -e "$1"; do sleep 0.2; done; }
 plain() { at 80 "$1"; grep -F -e "$2" said; lacks 'epoch|mirror'; }
 at 80 status; tail -n 1 said | grep -x 'all is well'
 test "$(tail -n 23 said | grep -c -E '^(is the data safe|can a node be lost now|are writes accepted)')" = 3
-pulsar dev --dir . stop 3; piped 'mirrors have fewer copies'; plain status 'some data has fewer copies'
+pulsar dev --dir . stop 3; piped 'some data has fewer copies'; plain status 'some data has fewer copies'
 tail -n 1 said | grep 'see above: node_down'; plain events 'n3 is down'
-pulsar dev --dir . kill 2; piped 'state, from epoch'; plain status unknown; plain 'node list' 'last known state'
+pulsar dev --dir . kill 2; piped 'last known state$'; plain status unknown; plain 'node list' 'last known state'
 
 pulsar dev --dir . start; piped 'every block is on'; pulsar mkfs single --copies 1 --reserve --size 384M
-pulsar dev --dir . kill 3; piped 'not to .* mirrors'; plain 'status -x' 'not to that part'
+pulsar dev --dir . kill 3; piped 'not to that part'; plain 'status -x' 'not to that part'
 pulsar dev --dir . start
 "#;
 

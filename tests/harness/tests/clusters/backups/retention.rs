@@ -38,7 +38,7 @@ echo old >n1/file; one snapshot create dev@a; echo new >n1/file
 one snapshot diff dev@a | grep -x 'M /file'; one snapshot rollback dev@a /file; grep old n1/file
 list | grep -E '^before-restore-.* [0-9-]{10} [0-9:]{5}$'; test -z "$(list | grep freeing)"
 one replicate add dev "$PWD/copy" --every 1h; one replicate run dev; one replicate remove dev "$PWD/copy"
-one snapshot list | grep '^dev@replica-.*not while common$'
+one snapshot list | grep '^dev@replica-.*after a later run$'
 "#;
 
 /// All commands begin with the same attempt, and only one of them can end it.

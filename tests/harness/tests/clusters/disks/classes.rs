@@ -203,7 +203,7 @@ fn spilled_structures_return_to_flash() {
     says(
         &cluster,
         "fs set dev structures=ssd",
-        "structures of new files",
+        "metadata of new files",
     );
     let load = Load::start(cluster.mount(1).join("load"));
     cluster.wait_status(2, "a warning", SOON, |status| {

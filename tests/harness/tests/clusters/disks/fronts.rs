@@ -446,7 +446,7 @@ fn a_node_adopts_both_halves() {
             "current copy",
         );
     }
-    disk_refused(&cluster, 1, &format!("adopt {own}"), "--fast");
+    disk_refused(&cluster, 1, &format!("adopt {own}"), "--front");
     disk_refused(
         &cluster,
         1,
