@@ -37,7 +37,7 @@ impl Handler for Commands {
             let answer = self
                 .answer(request, fd, &answers)
                 .await
-                .unwrap_or_else(|e| Answer::error(e.message));
+                .unwrap_or_else(Answer::from);
             let _ = answers.send(answer).await;
         })
     }

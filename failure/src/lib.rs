@@ -4,6 +4,7 @@
 //! It is a crate of its own, because `node` and `volumes` both report failures, and neither knows
 //! the other.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The result of a command or a part of one.
@@ -23,15 +24,25 @@ pub struct Failure {
     pub code: u8,
     /// The cause, if a caller acts on it. No caller searches the message.
     pub cause: Option<Cause>,
+    /// The end of the message, if that is a remedy which a caller may replace.
+    pub remedy: Option<String>,
 }
 
-/// A cause of failures on which some caller acts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A cause of failures on which some caller acts. It also travels to other programs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Cause {
     /// The daemon is older than the request.
     UnknownRequest,
     /// The reader of a stream has closed its end.
     ReaderGone,
+    /// The target of a stream has no space left, or its quota is full.
+    TargetFull,
+    /// A device has no label of Pulsar.
+    NoLabel,
+    /// Only a newer program knows the cause.
+    #[serde(other)]
+    Other,
 }
 
 impl Failure {
@@ -41,6 +52,7 @@ impl Failure {
             message: message.into(),
             code: 1,
             cause: None,
+            remedy: None,
         }
     }
 
@@ -48,6 +60,28 @@ impl Failure {
     #[must_use]
     pub fn code(self, code: u8) -> Self {
         Failure { code, ..self }
+    }
+
+    /// Gives the failure a cause.
+    #[must_use]
+    pub fn caused_by(self, cause: Cause) -> Self {
+        let cause = Some(cause);
+        Failure { cause, ..self }
+    }
+
+    /// Appends a remedy, which begins with its separator.
+    #[must_use]
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
+        let remedy = remedy.into();
+        self.message += &remedy;
+        self.remedy = Some(remedy);
+        self
+    }
+
+    /// The message for a caller that knows a better remedy.
+    pub fn without_remedy(&self) -> &str {
+        let remedy = self.remedy.as_deref().unwrap_or_default();
+        self.message.strip_suffix(remedy).unwrap_or(&self.message)
     }
 }
 

@@ -93,7 +93,7 @@ impl Node {
 
     /// Records that a disk named in the settings cannot be used. Events and status put its name
     /// before `why`.
-    pub fn disk_failed(&self, name: String, why: String) {
+    pub fn disk_failed(&self, name: String, why: Failure) {
         self.events.add(
             Kind::DiskFault,
             true,

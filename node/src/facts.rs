@@ -1,5 +1,6 @@
 //! Collects the facts for `status` and `top`, and answers the questions of other nodes.
 
+use crate::failure::{Cause, Failure};
 use crate::node::Node;
 use crate::questions::{
     DeadReply, Envelope, GcReply, Heard, HistoryReply, HoldersReply, LoadReply, LocksReply,
@@ -141,6 +142,13 @@ impl Node {
         let inventory = self.inventory.lock().told_by(self.cluster.local(), &config);
         let unrecorded = self.mirror.lost_news().findings();
 
+        let mut disk_errors = Vec::new();
+        let mut disk_error_causes = BTreeMap::new();
+        for (name, failure) in self.disk_errors.lock().iter() {
+            disk_errors.push((name.clone(), failure.message.clone()));
+            disk_error_causes.extend(failure.cause.map(|cause| (name.clone(), cause)));
+        }
+
         NodeFacts {
             level: self.host.level(),
             build: Build {
@@ -158,7 +166,8 @@ impl Node {
                 .iter()
                 .map(|d| (d.disk.0, self.disk_facts(d, &config)))
                 .collect(),
-            disk_errors: self.disk_errors.lock().clone(),
+            disk_errors,
+            disk_error_causes,
             silent: disks_where(|disk| disk.silent),
             faulted: disks_where(|disk| disk.faulted),
             no_space: full_disks.chain(full_state).collect(),
@@ -323,7 +332,7 @@ impl Node {
         for (node, known) in peers.into_iter().chain([(me, own)]) {
             self.hear_of_losses(&known.loss_marks);
             self.hear_of_devices(node, &known.inventory);
-            add_node(&mut facts, &view.config, node, known);
+            add_node(&mut facts, node, known);
         }
         facts.inventory = self.inventory.lock().clone();
 
@@ -415,7 +424,7 @@ impl Node {
 }
 
 /// Adds the facts of one node to those of the cluster.
-fn add_node(facts: &mut Facts, config: &cluster::Config, node: NodeId, known: NodeFacts) {
+fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
     facts.levels.insert(node, known.level);
     known.add_lost_blocks_to(&mut facts.unrecorded_blocks);
     facts.resync.extend(known.resync);
@@ -442,7 +451,14 @@ fn add_node(facts: &mut Facts, config: &cluster::Config, node: NodeId, known: No
         facts.own_notes.push((node, note));
     }
     for (name, why) in known.disk_errors {
-        facts.disk_errors.push((node, name, why));
+        let cause = known.disk_error_causes.get(&name).copied();
+        // Window rc.4: its nodes send the error without the cause.
+        let lacks_label = why == mirror::OpenError::NotPulsar.to_string();
+        let failure = Failure {
+            cause: cause.or(lacks_label.then_some(Cause::NoLabel)),
+            ..Failure::new(why)
+        };
+        facts.disk_errors.push((node, name, failure));
     }
     for (what, why) in known.no_space {
         facts.no_space.push((node, what, why));

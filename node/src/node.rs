@@ -60,7 +60,7 @@ pub struct Node {
     pub(crate) clocks: Clocks,
     /// Whether this daemon has ever been a member.
     pub(crate) was_member: AtomicBool,
-    pub(crate) disk_errors: Mutex<Vec<(String, String)>>,
+    pub(crate) disk_errors: Mutex<Vec<(String, Failure)>>,
     /// Why this node's own state cannot be written at the moment.
     pub(crate) state_lacks_space: Mutex<Option<String>>,
     /// The saves whose last attempt has failed.

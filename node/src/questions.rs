@@ -5,6 +5,7 @@
 
 use crate::clocks::timers::Reading;
 use crate::disks::inventory::Inventory;
+use crate::failure::Cause;
 use crate::history::{HistoryNews, HistoryOffer};
 use crate::load::LoadCounters;
 use crate::report::answer::{TaskAction, TaskReport};
@@ -20,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sld::absence::{Grant, Used, UsedAfter};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A reply on its way: the fields of its type.
 pub(crate) type Envelope = Map<String, Value>;
@@ -215,6 +216,9 @@ pub(crate) struct NodeFacts {
     pub resync: Vec<Resync>,
     /// Disks of its settings that cannot be used, with the reason.
     pub disk_errors: Vec<(String, String)>,
+    /// The causes of those errors, by the name of the disk.
+    #[serde(default)]
+    pub disk_error_causes: BTreeMap<String, Cause>,
     /// Its open disks, by id.
     #[serde(default)]
     pub disks: Vec<(u32, DiskFacts)>,

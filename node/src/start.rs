@@ -208,7 +208,7 @@ impl Node {
                 // The disk may have joined and failed after the configuration that this daemon
                 // started with.
                 Ok(_) => node.take_back(true).await,
-                Err(e) => node.disk_failed(name, e.message),
+                Err(e) => node.disk_failed(name, e),
             }
         });
     }

@@ -156,8 +156,17 @@ pub struct PartReport {
 pub struct Report {
     /// Each part, by its name.
     pub parts: BTreeMap<String, PartReport>,
-    /// A sentence for each volume whose containers get errors.
-    pub broken: Vec<String>,
+    /// The volumes whose containers get errors.
+    pub broken: Vec<Trouble>,
+}
+
+/// Something that the driver cannot mend.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Trouble {
+    /// A sentence that describes it.
+    pub text: String,
+    /// The volume, unless all are concerned.
+    pub volume: Option<String>,
 }
 
 /// The daemon of this node.

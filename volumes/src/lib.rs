@@ -32,7 +32,7 @@ mod testing;
 pub use binds::{Bind, is_bind_option};
 pub use daemon::{
     Access, Blocked, Broken, Daemon, Grant, PartReport, Replica, Report, Snapshot, Space, Tenancy,
-    Usage,
+    Trouble, Usage,
 };
 pub use error::{Context, Error, Kind, Result};
 pub use names::{FS_NAME, Handle, Name};

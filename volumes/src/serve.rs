@@ -8,8 +8,8 @@ use crate::binds::Client;
 use crate::dir::if_there;
 use crate::heal::Round;
 use crate::{
-    Bind, Blocked, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock,
-    docker, kubernetes,
+    Bind, Blocked, Broken, Context, Error, Kind, PartReport, Report, Result, Trouble, Volumes,
+    clock, docker, kubernetes,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -61,7 +61,7 @@ struct Driver {
     volumes: Arc<Volumes>,
     parts: Mutex<BTreeMap<&'static str, Started>>,
     /// The result of the last round of `heal`.
-    healed: Mutex<Option<Vec<String>>>,
+    healed: Mutex<Option<Vec<Trouble>>>,
     failure: Mutex<Option<Error>>,
 }
 
@@ -207,7 +207,10 @@ impl Driver {
 
                 if broken != last || !broken.fenced.is_empty() || clock::now() >= due {
                     let round = Round::run(&self.volumes, &broken, &tell);
-                    let troubles = round.clone().unwrap_or_else(|error| vec![error.message]);
+                    let troubles = round.clone().unwrap_or_else(|error| {
+                        let text = error.message;
+                        vec![Trouble { text, volume: None }]
+                    });
                     *self.healed.lock() = (!broken.is_restoring).then_some(troubles);
                     log(&mut logged, round.map(drop));
                     last = broken;

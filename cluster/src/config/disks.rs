@@ -234,7 +234,7 @@ impl Config {
             }
             return Ok(Applied::Ok);
         }
-        self.check_replacement(old, new, to, kept)?;
+        self.check_replacement(old, new, kept)?;
 
         let since = Epoch(0);
         let up = self.nodes.get(&to.node).is_some_and(|n| n.up);
@@ -288,54 +288,65 @@ impl Config {
         })
     }
 
-    /// Checks that the disk `new`, which `to` describes, can take over the copies of `old` at their
-    /// present places, and that no data is lost by that. The mirrors in `kept` do not move.
+    /// Checks that the disk `new` can take over the copies of `old` at their present places, and
+    /// that no data is lost by that. The mirrors in `kept` do not move.
     fn check_replacement(
         &self,
         old: DiskId,
         new: DiskId,
-        to: &DiskInfo,
         kept: &VecSet<MirrorId>,
     ) -> Result<(), Applied> {
-        if self.copies_held_by(new).next().is_some() || to.leaving {
-            return Err(refuse(format!(
-                "{new} holds data, or is being removed: a disk that replaces another must be empty"
-            )));
-        }
-        if self.is_drained(new) {
-            return Err(refuse(format!(
-                "{new} is drained, so it takes no copies; cancel the drain, or remove {old}"
-            )));
-        }
-        if !to.waste.is_empty() {
-            return Err(refuse(format!(
-                "{new} is still being cleared of old data; try again in a minute"
-            )));
+        if let Some(fault) = self.fault_of_replacement(old, new, kept) {
+            return Err(refuse(format!("{new} {fault}")));
         }
 
-        let moving = || {
-            self.copies_held_by(old)
-                .filter(|(id, ..)| !kept.contains(id))
-        };
-        let need = moving()
-            .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
-            .max()
-            .unwrap_or(0);
-        if need > to.blocks {
-            return Err(refuse(format!(
-                "{new} is too small: it has room for {} MiB of data, but needs {} MiB",
-                to.blocks / 256,
-                need.div_ceil(256)
-            )));
-        }
-
-        let current = moving().find(|(.., copy)| copy.state == MemberState::InSync);
-        if let Some((mirror, ..)) = current {
+        let mut moving = self
+            .copies_held_by(old)
+            .filter(|(id, ..)| !kept.contains(id));
+        if let Some((mirror, ..)) = moving.find(|(.., copy)| copy.state == MemberState::InSync) {
             return Err(refuse(format!(
                 "{old} has the only current copy of {mirror}: without it that data would be lost"
             )));
         }
         Ok(())
+    }
+
+    /// Why `new` cannot take the copies of `old`, except those of the mirrors in `kept`. The
+    /// sentence lacks its subject, because the new disk may have no name yet.
+    pub fn fault_of_replacement(
+        &self,
+        old: DiskId,
+        new: DiskId,
+        kept: &VecSet<MirrorId>,
+    ) -> Option<String> {
+        let to = self.disks.get(&new)?;
+        if self.copies_held_by(new).next().is_some() || to.leaving {
+            let fault =
+                "holds data, or is being removed: a disk that replaces another must be empty";
+            return Some(fault.into());
+        }
+        if self.is_drained(new) {
+            return Some(format!(
+                "is drained, so it takes no copies; cancel the drain, or remove {old}"
+            ));
+        }
+        if !to.waste.is_empty() {
+            return Some("is still being cleared of old data; try again in a minute".into());
+        }
+
+        let need = self
+            .copies_held_by(old)
+            .filter(|(id, ..)| !kept.contains(id))
+            .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
+            .max()
+            .unwrap_or(0);
+        (need > to.blocks).then(|| {
+            format!(
+                "is too small: it has room for {} MiB of data, but needs {} MiB",
+                to.blocks / 256,
+                need.div_ceil(256)
+            )
+        })
     }
 
     /// Makes stale copies `Syncing` if their disks are in service.

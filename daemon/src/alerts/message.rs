@@ -223,10 +223,11 @@ fn shown(word: &Told, with_names: bool) -> Problem {
 fn what_of(word: &Told, with_names: bool) -> String {
     let problem = shown(word, with_names);
     let mut what = problem.what.clone();
-    // Only the subject has the owner of a quota.
+    // Only the subject has the owner of a quota. A volume is in the sentence, and its name has
+    // none of the marks of a user, a group or a path.
     if let Some(owner) = problem.subject.item.as_ref()
         && problem.is(ProblemCode::QuotaFull)
-        && !what.starts_with("volume ")
+        && owner.contains([':', '/'])
     {
         what += &format!(": {owner}");
     }

@@ -232,11 +232,13 @@ impl Commands {
             }
             VolumeOrder::Report(mut report) => {
                 report.broken.truncate(BROKEN_MAX);
+                report.broken_volumes.truncate(BROKEN_MAX);
                 let troubles = report
                     .parts
                     .values_mut()
                     .filter_map(|part| part.trouble.as_mut());
-                for text in troubles.chain(&mut report.broken) {
+                let volumes = report.broken_volumes.iter_mut().flatten();
+                for text in troubles.chain(&mut report.broken).chain(volumes) {
                     *text = show_name(text.as_bytes());
                 }
                 let mut state = self.volumes.state.lock();

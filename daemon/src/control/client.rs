@@ -109,7 +109,7 @@ impl Client {
             }
 
             match heard? {
-                Answer::Error { message } => return Err(Client::failure(message)),
+                Answer::Error { message, cause } => return Err(Client::failure(message, cause)),
                 answer if answer.is_last() => return Ok(answer),
                 answer => progress(answer),
             }
@@ -134,7 +134,9 @@ impl Client {
             match next(&answers, left) {
                 Err(NoAnswer::TimedOut(_)) => break,
                 Err(error) => return Err(error.into()),
-                Ok(Answer::Error { message }) => return Err(Client::failure(message)),
+                Ok(Answer::Error { message, cause }) => {
+                    return Err(Client::failure(message, cause));
+                }
                 Ok(answer) if answer.is_last() => return Ok(Some(answer)),
                 Ok(_) => {}
             }
@@ -153,20 +155,12 @@ impl Client {
         matches!(heard, Ok(Answer::Status(status)) if !status.current)
     }
 
-    /// Reads an [`Answer::Error`]. Daemons of all versions send only a sentence, so this alone
-    /// finds the cause in it.
-    pub fn failure(message: String) -> Failure {
-        let cause = match message.split_once(": ") {
-            Some((READER_GONE, _)) => Some(Cause::ReaderGone),
-            Some((NOT_UNDERSTOOD | "the request was not understood", why))
-                if why.starts_with("unknown variant") =>
-            {
-                return Failure {
-                    cause: Some(Cause::UnknownRequest),
-                    ..Failure::new(TOO_OLD)
-                };
-            }
-            _ => None,
+    /// Reads an [`Answer::Error`].
+    pub fn failure(message: String, cause: Option<Cause>) -> Failure {
+        let cause = cause.or_else(|| cause_in(&message));
+        let message = match cause {
+            Some(Cause::UnknownRequest) => TOO_OLD.into(),
+            _ => message,
         };
         Failure {
             cause,
@@ -250,50 +244,53 @@ fn converse(
     Err(NoAnswer::Broken("end of file".into()))
 }
 
+// Window rc.4: its daemon sends an error without the cause.
+fn cause_in(message: &str) -> Option<Cause> {
+    match message.split_once(": ")? {
+        (READER_GONE, _) => Some(Cause::ReaderGone),
+        (NOT_UNDERSTOOD, why) if why.starts_with("unknown variant") => Some(Cause::UnknownRequest),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+
+    fn read(answer: serde_json::Value) -> Failure {
+        match serde_json::from_value(answer).unwrap() {
+            Answer::Error { message, cause } => Client::failure(message, cause),
+            other => panic!("{other:?}"),
+        }
+    }
 
     #[test]
-    fn sentences_of_old_daemons_have_causes() {
-        let unknown = serde_json::from_str::<Request>(r#""later""#).unwrap_err();
-        let cases = [
-            (
-                "the receiver has gone: Broken pipe (os error 32)".into(),
-                Some(Cause::ReaderGone),
-            ),
-            (
-                format!("pulsard did not understand the request: {unknown}"),
-                Some(Cause::UnknownRequest),
-            ),
-            (
-                format!("the request was not understood: {unknown}"),
-                Some(Cause::UnknownRequest),
-            ),
-            (
-                format!("cannot read catalog in file system pulsar.services: {unknown}"),
-                None,
-            ),
-            (
-                "pulsard did not understand the request: it is too long".into(),
-                None,
-            ),
-        ];
+    fn a_cause_crosses_the_socket() {
+        let failure = Failure::new("any words").caused_by(Cause::ReaderGone);
+        assert_eq!(read(json!(Answer::from(failure.clone()))), failure);
 
-        for (message, cause) in cases {
-            let said = if cause == Some(Cause::UnknownRequest) {
-                TOO_OLD.into()
-            } else {
-                message.clone()
-            };
-            assert_eq!(
-                Client::failure(message),
-                Failure {
-                    message: said,
-                    code: 1,
-                    cause
-                }
-            );
+        let newer = json!({ "error": { "message": "any words", "cause": "later" } });
+        assert_eq!(read(newer).cause, Some(Cause::Other));
+    }
+
+    // Window rc.4: its daemon sends an error without the cause.
+    #[test]
+    fn sentences_of_rc4_have_causes() {
+        let of = |message: &str| read(json!({ "error": { "message": message } }));
+        let unknown = serde_json::from_str::<Request>(r#""later""#).unwrap_err();
+
+        let gone = of("the receiver has gone: Broken pipe (os error 32)");
+        assert_eq!(gone.cause, Some(Cause::ReaderGone));
+        let too_old = Failure::new(TOO_OLD).caused_by(Cause::UnknownRequest);
+        let refusal = format!("pulsard did not understand the request: {unknown}");
+        assert_eq!(of(&refusal), too_old);
+
+        for message in [
+            &format!("cannot read catalog in file system pulsar.services: {unknown}"),
+            "pulsard did not understand the request: it is too long",
+        ] {
+            assert_eq!(of(message), Failure::new(message));
         }
     }
 }

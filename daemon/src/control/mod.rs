@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 
 /// The beginning of the answer to a request that the daemon cannot decode. Clients of other
 /// versions depend on it.
+// Window rc.4: its commands search an error for these words.
 const NOT_UNDERSTOOD: &str = "pulsard did not understand the request";
 
 /// The longest request line. The longest file of `pulsar apply` must fit.

@@ -117,6 +117,15 @@ fn is_privileged(stream: &UnixStream) -> bool {
         .is_ok_and(|peer| peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw())
 }
 
+/// The answer to a request that cannot be read. Serde tells only in words that it lacks a variant.
+fn not_understood(why: &str) -> Answer {
+    let is_unknown = why.starts_with("unknown variant");
+    Answer::Error {
+        message: format!("{}: {why}", super::NOT_UNDERSTOOD),
+        cause: is_unknown.then_some(node::failure::Cause::UnknownRequest),
+    }
+}
+
 async fn serve(
     mut stream: UnixStream,
     mut ticket: Ticket,
@@ -131,7 +140,7 @@ async fn serve(
     {
         Ok(Ok(Ok(request))) => request,
         Ok(Ok(Err(e))) => {
-            let refusal = Answer::error(format!("{}: {e}", super::NOT_UNDERSTOOD));
+            let refusal = not_understood(&e);
             let _ = ticket.wait_for_client(write(&mut stream, refusal)).await;
             return;
         }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The beginning of the error of a stream whose reader has closed its end. The control socket
 /// carries only this sentence.
+// Window rc.4: its commands search an error for these words.
 pub(crate) const READER_GONE: &str = "the receiver has gone";
 
 /// A request about streams. `fs` is the name of a file system.

@@ -72,7 +72,7 @@ impl LateOpening {
             }
             Err(why) if self.require_wanted().is_ok() => {
                 self.node.disk_forgotten(name);
-                self.node.disk_failed(name.clone(), why.to_string());
+                self.node.disk_failed(name.clone(), why);
             }
             Err(why) => tracing::info!("the daemon stops waiting for disk {name}: {why}"),
         }

@@ -13,6 +13,7 @@ use mirror::format::halves::{BackLabel, Half};
 use mirror::format::{OpenError, read_label};
 use mirror::{BlockDevice, FileDevice, MirrorOptions, OpenDisk, SplitDevice, Ssd, config_copy};
 use node::Device;
+use node::failure::{Cause, Failure};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +46,7 @@ enum Unusable {
         place: PathBuf,
         ssd: String,
     },
-    Refused(String),
+    Refused(Failure),
 }
 
 impl Unusable {
@@ -53,14 +54,22 @@ impl Unusable {
         if error.kind() == ErrorKind::TimedOut {
             Unusable::Slow(place.into())
         } else {
-            Unusable::Refused(error.to_string())
+            error.into()
         }
+    }
+
+    fn of_label(error: OpenError) -> Unusable {
+        let is_missing = matches!(error, OpenError::NotPulsar);
+        Unusable::Refused(Failure {
+            cause: is_missing.then_some(Cause::NoLabel),
+            ..Failure::new(error.to_string())
+        })
     }
 }
 
 impl<T: std::fmt::Display> From<T> for Unusable {
     fn from(why: T) -> Unusable {
-        Unusable::Refused(why.to_string())
+        Unusable::Refused(Failure::new(why.to_string()))
     }
 }
 
@@ -87,7 +96,7 @@ pub(crate) struct Opened {
     pub devices: Vec<Device>,
     pub ssds: Arc<Ssds>,
     /// Disks that cannot be used, and why.
-    pub unusable: Vec<(String, String)>,
+    pub unusable: Vec<(String, Failure)>,
     /// Those of them that may still answer.
     pub late: Vec<LateDevice>,
     /// Messages about disks that were found elsewhere.
@@ -107,7 +116,7 @@ impl Opened {
             Unusable::SlowSsd { place, ssd } => (place, format!("its SSD {ssd}")),
         };
         let why = format!("{culprit} does not respond; the daemon keeps trying to open it");
-        self.unusable.push((name.clone(), why));
+        self.unusable.push((name.clone(), Failure::new(why)));
         self.late.push(LateDevice { name, place });
     }
 }
@@ -317,7 +326,8 @@ async fn replay(
 ) -> Result<(Device, Option<ConfigCopy>), Unusable> {
     let slow = |_| Unusable::Slow(place.clone().into());
     let limit = options.silence_max;
-    let label = timeout(limit, read_label(&*device)).await.map_err(slow)??;
+    let label = timeout(limit, read_label(&*device)).await.map_err(slow)?;
+    let label = label.map_err(Unusable::of_label)?;
     let uuid = label.uuid;
     let blocks = label.logical_geometry().data_blocks;
 
@@ -428,7 +438,7 @@ async fn open_other(
     known: &Labels,
 ) -> Result<(Found, PathBuf), Unusable> {
     let gone = |why| match why {
-        Unusable::Refused(what) => Unusable::Refused(format!(
+        Unusable::Refused(what) => Unusable::from(format!(
             "{what}, and no device of this machine has the label of this disk"
         )),
         slow => slow,
@@ -449,7 +459,8 @@ async fn check_label(
     cluster: [u8; 16],
 ) -> Result<Found, Unusable> {
     let label = timeout(LABEL_TIME_MAX, labels::identify(&device)).await;
-    let label = label.map_err(|_| Unusable::Slow(device.path().into()))??;
+    let label = label.map_err(|_| Unusable::Slow(device.path().into()))?;
+    let label = label.map_err(Unusable::of_label)?;
     if label.cluster != cluster {
         return Err("it belongs to another cluster".into());
     }

@@ -325,7 +325,7 @@ impl Handler for Monitor {
                             only,
                         )
                         .await;
-                    list.map_or_else(|failure| Answer::error(failure.message), Answer::Quotas)
+                    list.map_or_else(Answer::from, Answer::Quotas)
                 }
                 _ => Answer::error("this command needs root; try with sudo"),
             };

@@ -7,7 +7,7 @@ use fs::transfer::step::Wants;
 use node::failure::{Cause, Context, Failure, Outcome, bail};
 use node::report::names::show_name;
 use node::report::preview::TargetPreview;
-use node::report::transfer::TargetReport;
+use node::report::transfer::{TargetFailure, TargetReport};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::str::FromStr;
@@ -358,6 +358,17 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
         format!("the target says: {warnings}")
     };
 
+    // Any other cause would seem to be one of this site.
+    if !status.success()
+        && let Ok(TargetFailure { cause, remedy, .. }) = read_report(&output)
+        && cause == Cause::TargetFull
+    {
+        return Err(Failure {
+            remedy,
+            ..Failure::new(said).caused_by(cause)
+        });
+    }
+
     match fed {
         Ok(fed) if status.success() => Ok((fed, Printed { output, warnings })),
         Ok(_)
@@ -449,6 +460,18 @@ mod tests {
                 Ok(TargetReport::default())
             );
         }
+    }
+
+    #[tokio::test]
+    async fn a_receiver_sends_its_cause() {
+        let printed = r#"{"schema_version":1,"cause":"target_full","remedy":"; try that"}"#;
+        let script = format!("echo '{printed}'; echo 'pulsar: any words; try that' >&2; exit 1");
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]);
+
+        let failure = listen(command, STATE_TIME_MAX).await.unwrap_err();
+        assert_eq!(failure.cause, Some(Cause::TargetFull));
+        assert_eq!(failure.without_remedy(), "the target says: any words");
     }
 
     #[tokio::test]

@@ -87,10 +87,7 @@ impl<W: AsyncWrite + Unpin> Outlet<'_, W> {
         };
         let taken = written
             .context(|| READER_GONE.into())
-            .map_err(|gone| Failure {
-                cause: Some(Cause::ReaderGone),
-                ..gone
-            })?;
+            .map_err(|gone| gone.caused_by(Cause::ReaderGone))?;
         self.written.fetch_add(taken as u64, Ordering::Relaxed);
         Ok(taken)
     }

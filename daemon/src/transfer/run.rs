@@ -14,7 +14,7 @@ use cluster::ids::hex;
 use fs::transfer::record::Path;
 use fs::transfer::step::{Comparison, Header, Lacks, Purpose, Wants};
 use fs::transfer::{Exclusions, Keeping, Precautions, Request, Scope};
-use node::failure::{Context, Failure, Outcome, bail};
+use node::failure::{Cause, Context, Failure, Outcome, bail};
 use node::report::transfer::{Change, Flaws, PartialStream, SnapshotId, TargetReport};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -173,17 +173,27 @@ fn gives_up(own: &Snapshots, partial: &PartialStream, trigger: Trigger) -> bool 
     }
 }
 
-/// Names the way out for a target that may be too full to keep its old files.
-fn explain_lack_of_space(failure: Failure, keeping: Keeping, in_place: bool) -> Failure {
-    let text = failure.to_string();
-    if !text.contains("No space left") && !text.contains("quota exceeded") {
-        return failure;
+// Window rc.4: its receiver sends an error without the cause, and with the remedy as a part of it.
+fn lack_of_space_in(message: &str) -> Option<&str> {
+    if !message.contains("No space left") && !message.contains("quota exceeded") {
+        return None;
     }
 
+    let end_of = |words: &str| Some(message.find(words)? + words.len());
+    let end = end_of("The copy is unchanged").or_else(|| message.find("; --force"));
+    Some(&message[..end.unwrap_or(message.len())])
+}
+
+/// Names the way out for a target that may be too full to keep its old files.
+fn explain_lack_of_space(failure: Failure, keeping: Keeping, in_place: bool) -> Failure {
     // The target knows of no loss, so the remedies after its error would only fill it further.
-    let end_of = |words: &str| Some(text.find(words)? + words.len());
-    let end = end_of("The copy is unchanged").or_else(|| text.find("; --force"));
-    let error = &text[..end.unwrap_or(text.len())];
+    let error = match failure.cause {
+        Some(Cause::TargetFull) => Some(failure.without_remedy()),
+        _ => lack_of_space_in(&failure.message),
+    };
+    let Some(error) = error else {
+        return failure;
+    };
 
     let why = match keeping {
         Keeping::Differing => {

@@ -171,6 +171,17 @@ impl ReceiveError {
         matches!(self, ReceiveError::Stream(_))
     }
 
+    /// Whether the target has no space left, or its quota is full.
+    pub fn is_lack_of_space(&self) -> bool {
+        match self {
+            ReceiveError::NoSpace { .. } => true,
+            ReceiveError::Target(_, error) | ReceiveError::File(_, error) => {
+                matches!(tree::errno_of(error), Errno::NOSPC | Errno::DQUOT)
+            }
+            ReceiveError::Stream(_) | ReceiveError::Mismatch(_) => false,
+        }
+    }
+
     /// The error with which the target has stopped the stream.
     fn errno(&self) -> Option<Errno> {
         match self {

@@ -70,7 +70,7 @@ impl Node {
         let new = human(blocks * BLOCK_SIZE as u64);
         Ok(format!(
             "{disk} has grown from {old} to {new}. File systems use it at once, unless they \
-                 have a fixed size"
+             have a fixed size"
         ))
     }
 }

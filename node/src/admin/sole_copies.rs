@@ -15,7 +15,7 @@ fn has_copy_on(config: &Config, mirror: &MirrorInfo, place: Drainee) -> bool {
 
 /// The mirrors whose sole copies stay on the dead disks of a node or a disk, while its other copies
 /// move. There are none if nothing else could move.
-pub(crate) fn left_behind(config: &Config, place: Drainee) -> VecSet<MirrorId> {
+pub fn left_behind(config: &Config, place: Drainee) -> VecSet<MirrorId> {
     let mut mirrors = config.sole_copies_on(place);
     mirrors.retain(|id| {
         let disks = config.in_sync_disks(*id);

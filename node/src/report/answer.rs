@@ -8,6 +8,7 @@ use super::losses::LossReport;
 use super::quotas::QuotaList;
 use super::snapshots::SnapshotList;
 use super::status::{ServiceStatus, Status};
+use crate::failure::{Cause, Failure};
 use cluster::config::Class;
 use cluster::shell::meter::Reading;
 use serde::{Deserialize, Serialize};
@@ -94,6 +95,9 @@ pub enum Answer {
     Error {
         /// The event, its place, and the remedy.
         message: String,
+        /// The cause, if a caller acts on it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
     /// The result of an order about streams.
     Transfer(super::transfer::TransferReport),
@@ -115,6 +119,12 @@ pub enum Answer {
     },
 }
 
+impl From<Failure> for Answer {
+    fn from(Failure { message, cause, .. }: Failure) -> Answer {
+        Answer::Error { message, cause }
+    }
+}
+
 impl Answer {
     /// Builds a success answer with a summary.
     pub fn done(text: impl Into<String>) -> Answer {
@@ -132,6 +142,7 @@ impl Answer {
     pub fn error(message: impl Into<String>) -> Answer {
         Answer::Error {
             message: message.into(),
+            cause: None,
         }
     }
 

@@ -1,5 +1,5 @@
-//! The JSON of the problems, the answers and the events. It has each sentence under two keys, because
-//! the manual shows both to scripts.
+//! The JSON of the problems, the answers and the events. It has each sentence under two keys,
+//! because the manual shows both to scripts.
 
 // Window rc.4: its daemons send an older wording under the first key, so the readers here prefer
 // the `plain_` key.

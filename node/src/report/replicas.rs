@@ -10,7 +10,8 @@ use cluster::config::{Config, Lacks, Replica, Role, Snapshot, Snapshots, TargetP
 use cluster::ids::hex;
 use serde::{Deserialize, Serialize};
 
-/// The answer of a promoted file system to its old source.
+/// The answer of a promoted file system to its old source. The source's configuration stores a
+/// failure only as a sentence, and is searched for this one. So its words must stay.
 pub const PROMOTED: &str = "it was promoted, so it refuses its old source; 'pulsar replicate \
                             reverse' there turns the direction";
 /// A copy is late if it has missed this many runs.

@@ -41,6 +41,7 @@ pub use hardware::{Hardware, SystemDisk};
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, ScopeSummary, SnapshotSummary};
 
+use crate::failure::Failure;
 use crate::report::downtimes::Downtime;
 use crate::report::drives::{Drive, SsdStatus};
 use crate::report::healing::{HealingFacts, HealingStatus};
@@ -90,7 +91,7 @@ pub struct Facts {
     /// Mounts served by this daemon.
     pub mounts: Vec<MountInfo>,
     /// Disks named in a node's configuration file that cannot be used: node, disk, reason.
-    pub disk_errors: Vec<(NodeId, String, String)>,
+    pub disk_errors: Vec<(NodeId, String, Failure)>,
     /// The nodes' reports about their disks, by id.
     pub disks: BTreeMap<u32, DiskFacts>,
     /// Disks that do not answer.

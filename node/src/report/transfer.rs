@@ -1,9 +1,22 @@
 //! The reports about comparisons of snapshots, and about copies at other sites.
 
+use crate::failure::Cause;
 use cluster::ids::hex;
 use fs::transfer::record::Version;
 use fs::transfer::{Exclusions, Scope};
 use serde::{Deserialize, Serialize};
+
+/// What `pulsar receive --json` prints if a stream has failed for a cause on which its source acts.
+/// The message goes to the standard error.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetFailure {
+    /// See [`super::status::SCHEMA_VERSION`].
+    pub schema_version: u32,
+    /// The cause.
+    pub cause: Cause,
+    /// The end of the message, if that is a remedy which the source may replace.
+    pub remedy: Option<String>,
+}
 
 /// The result of an order about streams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -137,6 +137,9 @@ pub struct DriverReport {
     pub parts: BTreeMap<String, DriverPart>,
     /// A sentence for each volume whose containers get errors.
     pub broken: Vec<String>,
+    /// The volume of each of these sentences, unless it concerns all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub broken_volumes: Vec<Option<String>>,
 }
 
 /// The last report of a node's driver.
@@ -239,16 +242,19 @@ fn add_driver_problems(driver: &DriverStatus, problems: &mut Vec<Problem>) {
         }
     }
 
-    for trouble in &report.broken {
+    for (index, trouble) in report.broken.iter().enumerate() {
         let what = format!("on {node}, {trouble}");
         let action = format!("stop or restart these containers on {node}");
         let mut problem = Problem::new(ProblemCode::VolumeBroken, what, action).of_node(node);
-        problem.subject.item = broken_volume(trouble).map(String::from);
+        problem.subject.item = match report.broken_volumes.get(index) {
+            Some(volume) => volume.clone(),
+            None => broken_volume(trouble).map(String::from),
+        };
         problems.push(problem);
     }
 }
 
-/// The volume in a sentence of a driver, which sends no other form of it.
+// Window rc.4: its driver names the volume only in the sentence.
 fn broken_volume(trouble: &str) -> Option<&str> {
     let (_, rest) = trouble.split_once(" of ")?;
     rest.split([' ', ',']).next()
@@ -341,6 +347,7 @@ mod tests {
         let bad = DriverReport {
             absence: Some("why".into()),
             broken: vec!["what".into()],
+            broken_volumes: vec![None],
             ..DriverReport::default()
         };
         assert!(codes([2, u64::MAX], 800, false, bad.clone()).is_empty());

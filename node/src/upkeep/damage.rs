@@ -141,8 +141,8 @@ fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
         }
         MirrorEvent::DiskBehind { disk, .. } => {
             let text = format!(
-                "disk {disk} holds old data (restored from a backup or a snapshot, or damaged); the \
-                 cluster updates its copies, and does not use them until that is done"
+                "disk {disk} holds old data (restored from a backup or a snapshot, or damaged); \
+                 the cluster updates its copies, and does not use them until that is done"
             );
             Some((Kind::Repair, true, text))
         }

@@ -3,7 +3,7 @@
 
 use super::catalog::{Move, Service};
 use super::edit::{self, Change};
-use super::wait::KEEPS_TRYING;
+
 use super::world::{STANDBY_LABEL, early_standby};
 use crate::admin::{Answers, find_as, note};
 use crate::language::{self, Entry};
@@ -395,13 +395,7 @@ impl Services {
         let name = node_name(&self.node.config(), node);
         match back.await {
             Ok((was_on_standby, ready)) => {
-                let cause = Vec::from_iter(
-                    failure
-                        .message
-                        .lines()
-                        .filter(|line| !line.starts_with(KEEPS_TRYING)),
-                )
-                .join("\n");
+                let cause = failure.without_remedy();
                 let undone = if was_on_standby {
                     format!("{name} takes services again, and ")
                 } else {

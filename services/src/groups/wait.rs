@@ -30,7 +30,7 @@ pub(crate) const SLACK: Duration = Duration::from_secs(20);
 /// The number of lines that a failed command shows from a service's log.
 const LINES: usize = 10;
 /// Begins the last line of such a command.
-pub(super) const KEEPS_TRYING: &str = "the cluster keeps trying";
+const KEEPS_TRYING: &str = "the cluster keeps trying";
 
 impl World {
     pub(super) fn groups_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
@@ -322,7 +322,7 @@ impl Services {
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }
 
-        lines.push(match cause.spec.kind() {
+        let remedy = match cause.spec.kind() {
             Kind::Service if status.checkpoint_at.is_some() => {
                 format!(
                     "{KEEPS_TRYING} its checkpoint; 'pulsar ha start {name} --anew' discards that"
@@ -336,8 +336,8 @@ impl Services {
                 kind.command(),
                 name.whole()
             ),
-        });
-        Failure::new(lines.join("\n"))
+        };
+        Failure::new(lines.join("\n")).with_remedy(format!("\n{remedy}"))
     }
 
     /// Whether a service has ended after the catalog's `edition`. `free_since` remembers when the

@@ -69,7 +69,7 @@ fn ending(place: &DaemonChoice, list: &[String]) -> Outcome<Vec<String>> {
     {
         Ok(Answer::Done { text }) => Ok(text.lines().map(Into::into).collect()),
         Err(NoAnswer::NotRunning(..)) => Ok(Vec::new()),
-        Ok(Answer::Error { message }) => Err(Client::failure(message)),
+        Ok(Answer::Error { message, cause }) => Err(Client::failure(message, cause)),
         Ok(other) => Err(unexpected(&other)),
         Err(error) => Err(Failure::new(error.to_string())),
     }
@@ -153,7 +153,9 @@ fn change(
     }
 
     match client.try_call(Request::RenewConsent, CHANGE) {
-        Ok(Answer::Error { message }) => bail!("{message}; 'pulsar restart' applies the setting"),
+        Ok(Answer::Error { message, .. }) => {
+            bail!("{message}; 'pulsar restart' applies the setting")
+        }
         Ok(_) | Err(NoAnswer::NotRunning(..)) => Ok(()),
         Err(error) => bail!("{} has the setting, but {error}", file.display()),
     }

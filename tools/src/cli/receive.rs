@@ -15,12 +15,14 @@ use fs::transfer::receive::{ReceiveError, Target, TargetState};
 use fs::transfer::record::{Beginning, Decoder, Record, Subject, VERSIONS, Version};
 use fs::transfer::step::{Note, Purpose, StreamStep, Wants};
 use nix::poll::{PollFd, PollFlags, poll};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::failure::{Cause, Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::names::show_name;
 use node::report::replicas::NOT_MOUNTED;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{FlawedFile, Flaws, PartialStream, SnapshotId, TargetReport};
+use node::report::transfer::{
+    FlawedFile, Flaws, PartialStream, SnapshotId, TargetFailure, TargetReport,
+};
 use std::cell::Cell;
 use std::io::{self, BufReader, IsTerminal, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -253,8 +255,18 @@ fn print_state(dir: &Path, state: &TargetState) {
     }
 }
 
+/// The failure with these words, and with the cause of the error.
+fn failure_of(error: &ReceiveError, message: String) -> Failure {
+    Failure {
+        cause: error.is_lack_of_space().then_some(Cause::TargetFull),
+        ..Failure::new(message)
+    }
+}
+
+// Window rc.4: its sources search these messages for "No space left", "quota exceeded", "The copy
+// is unchanged" and "; --force".
 fn explain(error: ReceiveError) -> Failure {
-    Failure::new(match error {
+    match error {
         ReceiveError::NoSpace {
             needed,
             free,
@@ -268,16 +280,16 @@ fn explain(error: ReceiveError) -> Failure {
             };
             let needed = human(needed);
             let free = human(free);
-            format!(
+            let message = format!(
                 "it needs at least {needed} to stage the stream, and has {free}: No space left on \
-                 device. The copy is unchanged. {remedy}"
-            )
+                 device. The copy is unchanged"
+            );
+            failure_of(&error, message).with_remedy(format!(". {remedy}"))
         }
-        ReceiveError::File(..) => format!(
-            "{error}; --force skips such files, and deletes what it cannot move in the copy"
-        ),
-        _ => error.to_string(),
-    })
+        ReceiveError::File(..) => failure_of(&error, error.to_string())
+            .with_remedy("; --force skips such files, and deletes what it cannot move in the copy"),
+        _ => failure_of(&error, error.to_string()),
+    }
 }
 
 /// Refuses the first stream of a replication into its own file system. Each run would copy the copy
@@ -522,9 +534,10 @@ fn take(
                 "{error}; send it again with --resume {}",
                 partial.position
             )),
-            Some(partial) if partial.is_full => Failure::new(format!(
-                "{error}; free some space there, or let --force begin anew"
-            )),
+            Some(partial) if partial.is_full => {
+                let message = format!("{error}; free some space there, or let --force begin anew");
+                failure_of(&error, message)
+            }
             _ => explain(error),
         })?;
     warn_of(omissions);
@@ -776,7 +789,19 @@ fn take_stream(place: &DaemonChoice, args: &ReceiveArgs) -> Outcome<()> {
     }
 
     let dir = args.dir.display();
-    let (name, bytes) = receive(place, args).context(|| format!("cannot receive into {dir}"))?;
+    let received = receive(place, args);
+    if let Err(failure) = &received
+        && let Some(cause @ Cause::TargetFull) = failure.cause
+        && args.json
+    {
+        json(&TargetFailure {
+            schema_version: SCHEMA_VERSION,
+            cause,
+            remedy: failure.remedy.clone(),
+        })?;
+    }
+
+    let (name, bytes) = received.context(|| format!("cannot receive into {dir}"))?;
     if !args.json {
         say!("{dir} has {name}, after a stream of {}", human(bytes));
     }

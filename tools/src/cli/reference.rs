@@ -24,9 +24,9 @@ const CONVENTIONS: &str = "
 
 ### Terminals and pipes
 
-A pipe or a file gets the full text. A terminal gets the same sentences, but fewer details. Add `| cat`
-to a command to see the full text. Sentences may change between versions, so let scripts use `--json`
-and the exit codes.
+A pipe or a file gets the full text. A terminal gets the same sentences, but fewer details. Add
+`| cat` to a command to see the full text. Sentences may change between versions, so let scripts use
+`--json` and the exit codes.
 
 | output | on a terminal |
 |---|---|

@@ -48,7 +48,9 @@ pub(super) fn replace_daemon(place: &DaemonChoice, client: &Client) -> Outcome<b
         Err(NoAnswer::Broken(_)) => {}
         Err(NoAnswer::NotRunning(..)) => return Ok(false),
         Err(other) => return Err(other.into()),
-        Ok(Answer::Error { message }) => return Err(explain(Client::failure(message))),
+        Ok(Answer::Error { message, cause }) => {
+            return Err(explain(Client::failure(message, cause)));
+        }
         Ok(other) => return Err(unexpected(&other)),
     }
 

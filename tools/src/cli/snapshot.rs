@@ -6,7 +6,6 @@ mod schedule;
 use super::cluster::{CHANGE, say_done};
 use super::{DaemonChoice, restore, snapshot_names};
 use crate::show::tables::Narrow;
-use crate::show::terminal::Stream;
 use crate::show::{json, table_with};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;

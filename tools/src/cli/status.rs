@@ -98,7 +98,7 @@ fn fetch(place: &DaemonChoice) -> Outcome<Result<Status, NoAnswer>> {
     })?;
     match client.try_call(Request::Status, QUICK) {
         Ok(Reply::Status(status)) => Ok(Ok(*status)),
-        Ok(Reply::Error { message }) => Err(Failure::new(message)),
+        Ok(Reply::Error { message, .. }) => Err(Failure::new(message)),
         Ok(other) => Err(unexpected(&other)),
         Err(e) => Ok(Err(e)),
     }

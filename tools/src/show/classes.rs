@@ -1,7 +1,6 @@
 //! Renders the classes of disks and file systems for `pulsar status`.
 
 use super::status::colour;
-use super::terminal::Stream;
 use node::report::size::human;
 use node::report::status::{FsStatus, Status};
 

@@ -3,7 +3,7 @@
 
 use super::terminal::Stream;
 use cluster::Layer;
-use cluster::config::{Role, Schedule};
+use cluster::config::Schedule;
 use mirror::DiskErrors;
 use node::report::replicas::describe_role;
 use node::report::size::{duration, human};

@@ -43,7 +43,8 @@ impl Engine {
     }
 
     fn heal(&self) -> Vec<String> {
-        Round::run(&self.0, &self.0.daemon.broken().unwrap(), &|_, _| {}).unwrap()
+        let troubles = Round::run(&self.0, &self.0.daemon.broken().unwrap(), &|_, _| {}).unwrap();
+        Vec::from_iter(troubles.into_iter().map(|trouble| trouble.text))
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) mod containers;
 
 use crate::binds::{self, BindLock, Client, Record, mounts};
 use crate::store::{in_use, own_prefix};
-use crate::{Bind, Blocked, Broken, Context, Error, Kind, Result, Volumes, clock};
+use crate::{Bind, Blocked, Broken, Context, Error, Kind, Result, Trouble, Volumes, clock};
 use containers::{Container, SUBPATHS};
 use linux::look;
 use linux::mounts::Mounted;
@@ -40,16 +40,16 @@ pub(crate) struct Round<'a> {
     /// Hears of each killed container, with the bind of its pod.
     tell: &'a dyn Fn(&Bind, &str),
     killed: BTreeSet<String>,
-    troubles: BTreeSet<String>,
+    troubles: BTreeSet<Trouble>,
 }
 
 impl<'a> Round<'a> {
-    /// Mends what it can. Returns a sentence for each volume that stays broken.
+    /// Mends what it can. Returns the volumes that stay broken.
     pub(crate) fn run(
         volumes: &'a Volumes,
         broken: &'a Broken,
         tell: &'a dyn Fn(&Bind, &str),
-    ) -> Result<Vec<String>> {
+    ) -> Result<Vec<Trouble>> {
         // A record that is newer than the table would seem to have lost its mount.
         let records = volumes.records()?;
         let table = binds::table()?;
@@ -86,10 +86,11 @@ impl<'a> Round<'a> {
     }
 
     fn complain(&mut self, record: &Record, error: &Error) {
-        self.troubles.insert(format!(
-            "the users of {} get errors: {error}",
-            record.bind.handle
-        ));
+        let handle = &record.bind.handle;
+        self.troubles.insert(Trouble {
+            text: format!("the users of {handle} get errors: {error}"),
+            volume: Some(handle.to_string()),
+        });
     }
 
     fn end_unused(&mut self) -> Result<()> {
@@ -197,9 +198,10 @@ impl<'a> Round<'a> {
                     Ok(grant) => in_use(handle, &grant.in_the_way),
                     Err(error) => error,
                 };
-                self.troubles.insert(format!(
-                    "the users of {handle} keep no other node out: {error}"
-                ));
+                self.troubles.insert(Trouble {
+                    text: format!("the users of {handle} keep no other node out: {error}"),
+                    volume: Some(handle.to_string()),
+                });
             }
         }
     }

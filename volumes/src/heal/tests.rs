@@ -33,7 +33,8 @@ fn heal(volumes: &Volumes) -> Vec<String> {
             .iter()
             .map(|record| (FS_NAME.into(), record.device())),
     );
-    Round::run(volumes, &broken, &|_, _| {}).unwrap()
+    let troubles = Round::run(volumes, &broken, &|_, _| {}).unwrap();
+    Vec::from_iter(troubles.into_iter().map(|trouble| trouble.text))
 }
 
 /// A shell in a mount namespace of its own.

@@ -16,7 +16,7 @@ use cluster::config::{Applied, Class, ClassCommand, Command, Config, Drainee, Po
 use consensus::shell::identity;
 use mirror::{BlockDevice, FileDevice, OpenDisk};
 use node::Device;
-use node::admin::sole_copies::{describe_stranded, keeping_sole_copies};
+use node::admin::sole_copies::{describe_stranded, keeping_sole_copies, left_behind};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::outdated_copies;
 use std::path::{Path, PathBuf};
@@ -52,8 +52,9 @@ fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
         let replace = keeping_sole_copies(&config, Command::DiskReplace { old, new });
         answer = config.apply(&replace);
         // Only this trial has given the disk a name.
-        if let Applied::Refused(why) = &answer
-            && let Some(fault) = why.strip_prefix(&format!("{new} "))
+        if matches!(answer, Applied::Refused(_))
+            && let kept = left_behind(&config, Drainee::Disk(old))
+            && let Some(fault) = config.fault_of_replacement(old, new, &kept)
         {
             bail!("the new disk {fault}");
         }

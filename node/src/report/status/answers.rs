@@ -1,7 +1,7 @@
 //! Answers the questions: is the data safe, can a node or a rack be lost now, are writes accepted,
 //! could the cluster heal.
 
-use super::{Answer, Facts, Severity, answer, good_nodes, layer_name, list, node_name, voters};
+use super::{Answer, Facts, Severity, answer, good_nodes, list, node_name, voters};
 use cluster::config::{Config, MemberState};
 use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
@@ -15,7 +15,6 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
         );
     }
 
-    let all = config.mirrors.len();
     if !lost.is_empty() {
         let copies = lost
             .iter()

@@ -129,6 +129,7 @@ fn name_drives(problem: &mut Problem, config: &Config, inventory: &Inventory) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::{Cause, Failure};
     use crate::report::drives::{DiskDevices, Drive};
     use crate::report::status::assess;
     use crate::testing::{facts, three, view};
@@ -157,7 +158,7 @@ mod tests {
         config.apply(&Command::DiskMissing { disk: DiskId(2) });
         facts
             .disk_errors
-            .push((NodeId(2), "/dev/sdb".into(), "gone".into()));
+            .push((NodeId(2), "/dev/sdb".into(), Failure::new("gone")));
 
         let problems = assess(&view(config), &facts).problems;
         for code in ["disk_missing", "disk_not_opened"] {
@@ -185,7 +186,7 @@ mod tests {
         facts.inventory.set(&config.disks[&DiskId(2)].uuid, devices);
         config.apply(&Command::DiskFault { disk: DiskId(2) });
         for (node, path) in [(2, "/dev/sdb"), (2, "/dev/sdc"), (3, "/dev/sdb")] {
-            let why = mirror::OpenError::NotPulsar.to_string();
+            let why = Failure::new("run disk add").caused_by(Cause::NoLabel);
             facts.disk_errors.push((NodeId(node), path.into(), why));
         }
 

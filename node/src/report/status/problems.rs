@@ -5,6 +5,7 @@ use super::{
 };
 use crate::admin::departures::require_replaceable;
 use crate::admin::sole_copies::{can_give_up, has_only_stranded};
+use crate::failure::Cause;
 use crate::report::outdated_copies::whole_fallback;
 use cluster::config::{Applied, Config, DiskHealth, Drainee, MemberState, MirrorInfo, Need};
 use cluster::{DiskId, MirrorId, NodeId, VecSet, View, planner};
@@ -168,10 +169,10 @@ fn of_unopened_disks(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
         let absent_disk = absent_disk_at(config, facts, *node, path);
         // The error advises `disk add`, which is wrong for a disk that the cluster already has.
         let why = match absent_disk {
-            Some(disk) if *why == mirror::OpenError::NotPulsar.to_string() => {
+            Some(disk) if why.cause == Some(Cause::NoLabel) => {
                 format!("disk {disk} was there, but now no label is found")
             }
-            _ => why.clone(),
+            _ => why.to_string(),
         };
         let what = format!("node {name} cannot use disk {path}: {why}");
 

@@ -502,7 +502,7 @@ impl Names<'_> {
         };
         let what = format!(
             "on node {node}, {}{more} has made no progress for {seconds} s: it waits for \
-                 {awaited}",
+             {awaited}",
             self.waiter(stall.waiter)
         );
 

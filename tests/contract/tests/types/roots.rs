@@ -124,6 +124,7 @@ pub(crate) const TEXT: &[&str] = &[
     "tools::cli::volume::removed::ListedRemoved",
     // Between nodes, and between sites.
     "node::peers::Wire",
+    "node::report::transfer::TargetFailure",
     "daemon::alerts::peers::AlertNews",
     "daemon::alerts::peers::AlertQuestion",
     "node::questions::AlertsReply",

@@ -605,10 +605,15 @@ impl Daemon for Link {
             )
         };
 
+        let troubles = broken
+            .into_iter()
+            .map(|trouble| (trouble.text, trouble.volume));
+        let (broken, broken_volumes) = troubles.unzip();
         let report = DriverReport {
             absence: None,
             parts: parts.into_iter().map(part).collect(),
             broken,
+            broken_volumes,
         };
         let _ = self
             .client
