@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
 
 sys.dont_write_bytecode = True
-from nodes import KERNEL, dev, main, mount, on, soon
+from nodes import CLUSTER, KERNEL, dev, main, mount, on, soon
 
 threads = ThreadPoolExecutor(8)
 
@@ -253,7 +253,7 @@ def killed_helper(name):
 
 
 def ended_mount(name):
-    """The connection ends, as in a crash before Linux 6.9. The programs reach the next mount by its path."""
+    """The descriptor keeper dies with its daemon, so the connection ends. The programs reach the next mount by its path."""
     for directory in "locked", "open":
         os.mkdir(f"{mount(1)}/{name}/{directory}")
     on(1, "sync")
@@ -262,7 +262,9 @@ def ended_mount(name):
         program(1, ".", "flock 9") as locker_of_root,
         program(1, f"{name}/open") as bystander,
     ):
-        dev("kill", 1)
+        for socket in os.listdir(f"{CLUSTER}/state/n1/control.holders"):
+            os.kill(int(socket.split("-")[0]), signal.SIGKILL)
+        dev("crash", 1)
         dev("start", 1)
         assert not locker(f"mkdir {mount(1)}/{name}/late") and not locker_of_root(f"mkdir {mount(1)}/{name}/late")
         assert bystander(f"mkdir {mount(1)}/{name}/innocent")
