@@ -356,6 +356,11 @@ impl Dev {
     /// Starts daemons, which restore their mounts. This only waits for the mounts if most nodes
     /// run, because fewer may lack votes or copies.
     fn start(&self, nodes: &[usize]) -> Outcome<()> {
+        // `dev down --keep` and a boot remove the network.
+        if let Some(network) = self.network() {
+            network.up(self.record.nodes)?;
+        }
+
         for node in nodes {
             if daemons::runs(&self.settings(*node)?)? {
                 say!("n{node} was already running");

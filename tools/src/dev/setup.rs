@@ -273,10 +273,6 @@ impl Dev {
             );
         }
 
-        if let Some(network) = self.network() {
-            network.up(self.record.nodes)?;
-        }
-
         let down = self.stopped();
         if down.is_empty() {
             say!("the cluster is already up");
