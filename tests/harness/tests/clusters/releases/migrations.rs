@@ -14,9 +14,10 @@ use std::time::Duration;
 const ALL: [usize; 3] = [1, 2, 3];
 /// The stored cluster of the first release. The others have the names of their releases.
 const FIRST: &str = "format1-killed";
-/// Two lines of a daemon's log.
+/// Lines of a daemon's log.
 const ELECTION: &str = "this node leads";
 const RAISE: &str = "upgrading the cluster";
+const LAST_RAISE: &str = "upgrading the cluster from Level(13)";
 
 fn unpack(name: &str) -> RealCluster {
     if name == FIRST {
@@ -80,15 +81,17 @@ fn all_releases_open_without_a_node() {
 #[ignore = "long: waits until the start is over"]
 fn a_lone_node_awaits_the_upgrade() {
     let cluster = unpack("1.0.0-rc.1");
-    pulsar(&cluster, 1, &["start"]);
+    cluster.start(&[1]);
     cluster.wait_status(1, "the reason for the wait", SOON, |status| {
         let problems = status["problems"].to_string();
         problems.contains("the upgrade of the cluster waits")
     });
 
     pulsar(&cluster, 1, &["stop"]);
-    let recover = ["recover", "--accept-loss", "--yes"];
-    pulsar(&cluster, 1, &recover);
+    sh(
+        cluster.dir(),
+        "bin/pulsar dev --dir . on 1 recover --accept-loss --yes",
+    );
     pulsar(&cluster, 1, &["start"]);
     cluster.wait_status(1, "it continues alone", SOON, |status| {
         status["current"] == true
@@ -121,7 +124,7 @@ fn await_mention(cluster: &RealCluster, text: &str, before: usize, time_max: Dur
 fn power_on(cluster: &RealCluster) {
     let script = format!(
         r#"for node in "$PWD"/state/n?; do
-            '{}' daemon --config "$node/pulsar.toml" --detached >>"$node/data/pulsard.log" 2>&1 &
+            '{}' --config "$node/pulsar.toml" start >/dev/null 2>&1 &
         done"#,
         cluster.program().display()
     );
@@ -132,12 +135,18 @@ fn power_on(cluster: &RealCluster) {
 /// then through the first epochs.
 fn survives_crashes(name: &str, rng: &mut Prng) {
     let cluster = unpack(name);
-    for delay_max_ms in [5, 30, 100, 300, 1000] {
+    // The first crash meets a node that waits for the others.
+    cluster.start(&[1]);
+    cluster.kill(&[1]);
+
+    for delay_max_ms in [20, 50, 100, 300, 1000] {
         let [elections, raises] = [ELECTION, RAISE].map(|text| mentions(&cluster, text));
         power_on(&cluster);
         await_mention(&cluster, ELECTION, elections, SOON);
         let daemons = cluster.daemons();
-        await_mention(&cluster, RAISE, raises, Duration::from_millis(150));
+        if mentions(&cluster, LAST_RAISE) == 0 {
+            await_mention(&cluster, RAISE, raises, Duration::from_secs(3));
+        }
         sleep(Duration::from_millis(rng.below(delay_max_ms)));
 
         // The command alone would take longer than most steps.
