@@ -534,10 +534,8 @@ fn take(
                 "{error}; send it again with --resume {}",
                 partial.position
             )),
-            Some(partial) if partial.is_full => {
-                let message = format!("{error}; free some space there, or let --force begin anew");
-                failure_of(&error, message)
-            }
+            Some(partial) if partial.is_full => failure_of(&error, error.to_string())
+                .with_remedy("; free some space there, or let --force begin anew"),
             _ => explain(error),
         })?;
     warn_of(omissions);
