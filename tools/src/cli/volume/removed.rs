@@ -87,7 +87,10 @@ fn all(volumes: &Volumes) -> Outcome<Vec<Removed>> {
 fn all_with_ages(volumes: &Volumes) -> Outcome<Vec<(Removed, Age)>> {
     let mut all = Vec::new();
     for fs in volumes.filesystems()? {
-        all.extend(volumes.removed_with_ages(&fs)?);
+        // The default file system exists only from the first volume on.
+        if !volumes.removed(&fs)?.is_empty() {
+            all.extend(volumes.removed_with_ages(&fs)?);
+        }
     }
     Ok(all)
 }
