@@ -13,7 +13,7 @@
 //!   of these is not true, or while the cluster holds it (`rollbacks`).
 //! - Identifiers are never reused.
 //! - The effect of a command never changes, because a newer program replays the log of an older
-//!   one.
+//!   one. `legacy` has all that only the levels below [`Level::FLOOR`] need.
 //!
 //! An `InSync` copy on a node that is down blocks its mirror. Nothing may be acknowledged without
 //! it, and it may have a write that a read elsewhere would miss. The mirror continues when the node
@@ -29,6 +29,7 @@ use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 
 mod admission;
+mod areas;
 mod background;
 mod classes;
 mod command;
@@ -42,6 +43,7 @@ mod inode_numbers;
 mod invariants;
 mod labels;
 mod lapses;
+mod legacy;
 mod level;
 mod limit_kinds;
 mod lost_blocks;
@@ -53,7 +55,6 @@ mod older_copies;
 mod pool;
 mod rejoin;
 mod release;
-mod replay;
 mod restores;
 mod retention;
 mod reverts;
@@ -72,6 +73,7 @@ mod tenancies;
 mod time_of_day;
 mod timings;
 
+pub(crate) use areas::{AREA_REGIONS_MAX, free_space_on};
 pub use background::{Background, Priority};
 pub use classes::{Choice, Class, ClassCommand, Classes, DiskClass, Part, Purpose};
 pub use command::{Applied, Command};
@@ -89,7 +91,6 @@ pub use older_copies::OlderCopies;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
 pub use rejoin::UsedNumbers;
-pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use restores::{RestoreCommand, RestoreEnd, RestoreId, RestoreRecord};
 pub use retention::{Expiry, Retention, RetentionCommand, Work};
 pub use reverts::Revert;

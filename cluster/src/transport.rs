@@ -36,12 +36,11 @@ pub enum Channel {
     Admin = 6,
     /// Notices of a change, which all nodes must acknowledge before it completes.
     Notice = 7,
-    /// Calls to the owners of resource groups, and their answers. It needs `Level::CALLS`.
+    /// Calls to the owners of resource groups, and their answers.
     Call = 8,
-    /// Small answers of disk servers that would wait behind large writes on `Mirror`. It needs
-    /// `Level::SHARING`.
+    /// Small answers of disk servers that would wait behind large writes on `Mirror`.
     Reply = 9,
-    /// The records of changes, for file systems with `events=on`. It needs `Level::REVERTS`.
+    /// The records of changes, for file systems with `events=on`.
     Feed = 10,
 }
 

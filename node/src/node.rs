@@ -23,7 +23,7 @@ use crate::report::status::{self, MountInfo};
 use crate::saves::{Save, Saves};
 use crate::snapshots::holds::Holds;
 use crate::stalls::Stalls;
-use cluster::config::{Applied, Command, Config};
+use cluster::config::{Applied, Command, Config, Level};
 use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, VecMap, watch};
 use consensus::raft::Quorum;
 use consensus::shell::WriteFailure;
@@ -356,6 +356,11 @@ impl Node {
     /// Proposes a command, and waits for a majority if there is none. The disks may still lack its
     /// result.
     pub(crate) async fn commit(&self, command: Command) -> Outcome<Applied> {
+        // An older program may still run in such a cluster, and would stop at today's commands.
+        while self.config().level < Level::FLOOR {
+            tokio::time::sleep(RETRY).await;
+        }
+
         loop {
             match self.cluster.propose(command.clone()).await {
                 Ok(Applied::Refused(why)) | Err(ProposeError::Refused(why)) => {

@@ -4,7 +4,7 @@
 //!
 //! Excludes: the work itself, and its pace (`mirror`).
 
-use super::{Applied, Config, DiskHealth, Level, MemberState, MirrorInfo, refuse};
+use super::{Config, DiskHealth, MemberState, MirrorInfo};
 use crate::VecSet;
 use crate::ids::{DiskId, MirrorId};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ pub enum Priority {
 pub struct Background {
     /// The administrator's choice.
     pub priority: Priority,
-    new_copies: VecSet<(MirrorId, DiskId)>,
+    pub(super) new_copies: VecSet<(MirrorId, DiskId)>,
 }
 
 impl Background {
@@ -52,22 +52,14 @@ impl Config {
         self.wanted(mirror) > 1 && self.count_copies(mirror, |copy| self.is_current(copy)) == 1
     }
 
-    pub(super) fn set_priority(&mut self, priority: Priority) -> Result<(), Applied> {
-        if self.level < Level::MACHINES {
-            return Err(refuse(
-                "not all nodes have reported a version with priorities yet",
-            ));
-        }
+    pub(super) fn set_priority(&mut self, priority: Priority) {
         self.background.priority = priority;
-        Ok(())
     }
 
     /// Records a copy that begins in a cleared area.
     pub(super) fn note_new(&mut self, mirror: MirrorId, disk: DiskId) {
         self.note_empty(mirror, disk);
-        if self.level >= Level::MACHINES {
-            self.background.new_copies.insert((mirror, disk));
-        }
+        self.background.new_copies.insert((mirror, disk));
     }
 
     /// Forgets the new copies that are in sync or gone, and those whose disks have failed.

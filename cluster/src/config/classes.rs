@@ -9,7 +9,7 @@
 //!
 //! Excludes: where the copies go (`planner`), and which blocks go into which mirror (`sld`).
 
-use super::{Applied, Config, Level, refuse};
+use super::{Applied, Config, refuse};
 use crate::ids::{DiskId, FsId, MirrorId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -268,12 +268,6 @@ impl Config {
     }
 
     pub(super) fn change_classes(&mut self, command: ClassCommand) -> Result<(), Applied> {
-        if self.level < Level::MACHINES {
-            return Err(refuse(
-                "not all nodes have reported a version with classes yet",
-            ));
-        }
-
         match command {
             ClassCommand::Guess(disk, _) if self.class_of(disk).is_some() => return Ok(()),
             ClassCommand::Guess(disk, class) => {

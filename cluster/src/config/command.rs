@@ -3,7 +3,7 @@
 use super::older_copies::Fallback;
 use super::{
     Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Succession, UsedNumbers,
-    Waste, check_name, refuse,
+    Waste, check_name, legacy, refuse,
 };
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
@@ -37,7 +37,7 @@ pub enum Command {
         node: NodeId,
         /// Its new incarnation, which must be greater than the known one.
         incarnation: Incarnation,
-        /// The `host:port` at which the node now listens. From [`super::Level::MACHINES`] on, it
+        /// The `host:port` at which the node now listens. It
         /// may be that of a node that is down. The two then swap their addresses.
         addr: String,
     },
@@ -88,8 +88,7 @@ pub enum Command {
         /// The disk that failed.
         disk: DiskId,
     },
-    /// Creates a file system in the free space of the disks. This lays out its mirrors,
-    /// deterministically.
+    /// Old: creates a file system in the free space of the disks, and lays out its mirrors.
     FsCreate {
         /// The file system's name, which must not be in use.
         name: String,
@@ -176,7 +175,7 @@ pub enum Command {
         /// True starts the move, and false cancels it.
         leave: bool,
     },
-    /// Creates missing copies wherever there is space, in the order of the mirrors.
+    /// Old: creates missing copies wherever there is space, in the order of the mirrors.
     Heal,
     /// The area of a former copy has been cleared and can be reused.
     AreaCleared {
@@ -232,9 +231,8 @@ pub enum Command {
         /// The id of its new Raft state.
         memory: u32,
     },
-    /// A file system gets more mirrors in the free space of the disks. Begins a new epoch, so that
-    /// all nodes know the mirrors before any node writes there. Ignored if the file system has
-    /// grown meanwhile, because the command is then a duplicate.
+    /// Old: a file system gets more mirrors in the free space of the disks, in a new epoch. Ignored
+    /// if it has grown meanwhile.
     FsGrow {
         /// The file system to grow.
         fs: FsId,
@@ -249,20 +247,18 @@ pub enum Command {
         /// The disk that was rolled back.
         disk: DiskId,
     },
-    /// Like [`Command::Heal`], but begins with the mirrors that lack the most copies. They need a
-    /// place on every new node.
+    /// Old: like [`Command::Heal`], but begins with the mirrors that lack the most copies.
     HealNeediestFirst,
-    /// A command that version 0.1 does not know. A daemon of that version stops when it meets one.
+    /// A command that has come with the pool, or later.
     Pool(PoolCommand),
-    /// [`Command::NodesDown`] with its meaning in the first release: the other in-sync copy need
-    /// not have taken part in a recovery. The upgrade of a store puts this into its log, and no
-    /// node proposes it.
+    /// Old: [`Command::NodesDown`] with its meaning in the first release. The other in-sync copy
+    /// need not have taken part in a recovery. The upgrade of a store puts this into its log.
     FirstNodesDown {
         /// See `NodesDown`.
         nodes: Vec<(NodeId, Incarnation)>,
     },
     /// Like `NodeAdmit`, but the machine takes the place of a dead node, with its disks. Begins a
-    /// new epoch. It needs [`super::Level::MACHINES`].
+    /// new epoch.
     NodeSucceed {
         /// The dead node, and the disks that the machine has.
         claim: Succession,
@@ -276,7 +272,7 @@ pub enum Command {
         token: [u8; 32],
     },
     /// Like [`Command::MemoryLost`], for a node that has given up another history of this cluster.
-    /// Begins a new epoch, in which its disks start afresh. It needs `Level::MACHINES`.
+    /// Begins a new epoch, in which its disks start afresh.
     NodeRejoin {
         /// The node that returns.
         node: NodeId,
@@ -318,7 +314,8 @@ impl Config {
     /// Applies a command. Deterministic: the same commands in the same order give the same
     /// configuration and answers.
     pub fn apply(&mut self, command: &Command) -> Applied {
-        let (Ok(applied) | Err(applied)) = self.try_apply(command);
+        let result = legacy::apply(self, command).unwrap_or_else(|| self.try_apply(command));
+        let (Ok(applied) | Err(applied)) = result;
         self.forget_ended_moves();
         self.settle_rollbacks();
         self.settle_new_copies();
@@ -331,8 +328,9 @@ impl Config {
         applied
     }
 
-    /// Returns `Err` for a refusal, with nothing changed.
-    fn try_apply(&mut self, command: &Command) -> Result<Applied, Applied> {
+    /// Applies one of today's commands as the floor and the levels above it do. Returns `Err` for a
+    /// refusal, with nothing changed.
+    pub(super) fn try_apply(&mut self, command: &Command) -> Result<Applied, Applied> {
         match command {
             Command::Init { cluster, name } => {
                 if self.cluster != [0; 16] {
@@ -363,7 +361,6 @@ impl Config {
                 addr,
             } => self.node_up(*node, *incarnation, addr),
             Command::NodesDown { nodes } => self.nodes_down(nodes, NodeInfo::has_recovered),
-            Command::FirstNodesDown { nodes } => self.nodes_down(nodes, |_| true),
             Command::Recovered { epoch } => {
                 if *epoch == self.epoch {
                     for n in self.nodes.values_mut().filter(|n| n.up) {
@@ -390,17 +387,7 @@ impl Config {
             Command::DiskFound { disk } => self.disk_found(*disk),
             Command::DiskBehind { disk, epoch } => self.disk_behind(*disk, *epoch),
             Command::DiskRestored { disk } => self.disk_restored(*disk),
-            Command::FsCreate {
-                name,
-                uuid,
-                copies,
-                blocks,
-            } => self.fs_create(name, *uuid, *copies, *blocks),
-            Command::FsGrow {
-                fs,
-                mirrors,
-                blocks,
-            } => self.fs_grow(*fs, *mirrors, *blocks),
+
             Command::FsFormatted { fs } => self.fs_formatted(*fs),
             Command::MembersSynced { copies, epoch } => self.members_synced(copies, *epoch),
             Command::DiskReplace { old, new } => self.disk_replace(*old, *new, &VecSet::new()),
@@ -414,8 +401,7 @@ impl Config {
             }
             Command::NodeLeave { node, leave } => self.node_leave(*node, *leave),
             Command::DiskLeave { disk, leave } => self.disk_leave(*disk, *leave),
-            Command::Heal => Ok(self.heal_all(self.lacking().collect())),
-            Command::HealNeediestFirst => Ok(self.heal_all(self.neediest_first())),
+
             Command::Pool(command) => self.apply_to_pool(command),
             Command::AreaCleared { disk, area } => self.area_cleared(*disk, area),
             Command::ClearFreeSpace { disk } => Ok(self.clear_free_space(*disk)),
@@ -454,6 +440,11 @@ impl Config {
                     .memory = *memory;
                 Ok(Applied::Ok)
             }
+            Command::FsCreate { .. }
+            | Command::FsGrow { .. }
+            | Command::Heal
+            | Command::HealNeediestFirst
+            | Command::FirstNodesDown { .. } => unreachable!("`legacy` applies {command:?}"),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Disks come, fail and return. Their copies fall behind and catch up.
 
 use super::{
-    Applied, Config, DiskHealth, DiskInfo, Level, Member, MemberState, MirrorInfo, Waste, refuse,
+    Applied, Config, DiskHealth, DiskInfo, Member, MemberState, MirrorInfo, Waste, refuse,
 };
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId, REGION_BLOCKS};
@@ -63,11 +63,6 @@ impl Config {
         blocks: u64,
         is_clear: bool,
     ) -> Result<(), Applied> {
-        if self.level < Level::MACHINES {
-            return Err(refuse(
-                "not all nodes have reported a version that can grow disks yet",
-            ));
-        }
         let disk = self
             .disks
             .get_mut(&id)
@@ -179,20 +174,12 @@ impl Config {
     }
 
     pub(super) fn disk_restored(&mut self, id: DiskId) -> Result<Applied, Applied> {
-        let seems_replaced = self.seems_replaced(id);
         let disk = self
             .disks
             .get_mut(&id)
             .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if disk.health != DiskHealth::Failed {
             return Ok(Applied::Ok);
-        }
-
-        if seems_replaced {
-            // The disk's old contents must never be mistaken for those of a new mirror.
-            return Err(refuse(format!(
-                "{id} was replaced; erase it to use it as a new disk"
-            )));
         }
 
         disk.health = DiskHealth::Missing;
@@ -229,9 +216,7 @@ impl Config {
         }
 
         if self.copies_held_by(old).next().is_none() {
-            if self.has_safeguards() {
-                self.retire(old);
-            }
+            self.retire(old);
             return Ok(Applied::Ok);
         }
         self.check_replacement(old, new, kept)?;
@@ -265,12 +250,10 @@ impl Config {
         }
 
         // If the disk was only missing, the copies that have moved are useless from now on.
-        if !kept.is_empty() {
-            self.note_waste(vacated);
-        } else if self.has_safeguards() {
+        if kept.is_empty() {
             self.retire(old);
-        } else if let Some(old) = self.disks.get_mut(&old) {
-            old.health = DiskHealth::Failed;
+        } else {
+            self.note_waste(vacated);
         }
 
         self.epoch = self.epoch.next();
@@ -496,7 +479,7 @@ impl Config {
         }
         if changed {
             self.epoch = self.epoch.next();
-            self.shed();
+            self.retire_empty();
         }
         Ok(Applied::Ok)
     }

@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn edits_wait_for_their_level() {
         let config = &mut config();
-        config.level = Level::SCOPES;
+        config.level = Level::FLOOR;
         assert!(!edit_schedule(config, &[], None, 7));
         assert!(!edit_replica(config, None, 60));
     }

@@ -2,7 +2,7 @@
 //!
 //! Excludes: how the changes travel (`sld::feed`).
 
-use super::{Applied, Config, Level, refuse};
+use super::{Applied, Config};
 use crate::ids::FsId;
 use serde::{Deserialize, Serialize};
 
@@ -27,11 +27,6 @@ impl Config {
     }
 
     pub(super) fn set_events(&mut self, fs: FsId, is_on: bool) -> Result<(), Applied> {
-        if self.level < Level::REVERTS {
-            return Err(refuse(
-                "not all nodes have reported a version with events yet",
-            ));
-        }
         self.filesystem(fs)?;
 
         let period = self.event_period(fs);
@@ -51,19 +46,13 @@ mod tests {
 
     const FS: FsId = FsId(1);
 
-    fn at(level: Level) -> Config {
-        let mut config = test_config(3, 2, crate::ids::REGION_BLOCKS);
-        config.level = level;
-        config
-    }
-
     fn set(config: &mut Config, is_on: bool) -> Applied {
         config.apply(&Command::Pool(PoolCommand::SetEvents(FS, is_on)))
     }
 
     #[test]
     fn only_a_change_begins_a_period() {
-        let mut config = at(Level::REVERTS);
+        let mut config = test_config(3, 2, crate::ids::REGION_BLOCKS);
         for (is_on, period) in [(false, 0), (true, 1), (true, 1), (false, 2), (true, 3)] {
             assert_eq!(set(&mut config, is_on), Applied::Ok);
             assert_eq!(config.event_period(FS), EventPeriod(period));
@@ -78,11 +67,5 @@ mod tests {
         config.apply(&Command::FsDelete { fs: FS });
         assert!(matches!(set(&mut config, true), Applied::Refused(_)));
         assert!(config.events.is_empty());
-    }
-
-    #[test]
-    fn events_wait_for_their_level() {
-        let mut config = at(Level::MACHINES);
-        assert!(matches!(set(&mut config, true), Applied::Refused(_)));
     }
 }

@@ -1,11 +1,11 @@
-//! Adds mirrors to a file system.
+//! Adds mirrors to a file system, and sets its number of copies.
 //!
 //! Invariant: the first mirror has the superblock.
 //!
 //! Excludes: where the copies go (`planner`), giving mirrors back (`release`), and deleting a file
 //! system (`moves`).
 
-use super::replay::layout;
+use super::areas::Planned;
 use super::{Applied, Config, Member, MemberState, MirrorInfo, check_name, refuse};
 use crate::ids::{Epoch, FsId, MirrorId};
 
@@ -19,7 +19,20 @@ impl Config {
         })
     }
 
-    pub(super) fn add_mirrors(&mut self, fs: FsId, plan: Vec<layout::Planned>) -> Vec<MirrorId> {
+    /// The planner then adds or drops the copies. The caller must discard the configuration after
+    /// an error.
+    pub(super) fn set_copies(&mut self, fs: FsId, copies: u8) -> Result<(), Applied> {
+        self.filesystem(fs)?.copies = copies;
+        if copies == 0 {
+            return Err(refuse(
+                "a file system needs at least one copy of every block",
+            ));
+        }
+        self.epoch = self.epoch.next();
+        Ok(())
+    }
+
+    pub(super) fn add_mirrors(&mut self, fs: FsId, plan: Vec<Planned>) -> Vec<MirrorId> {
         let mut ids = Vec::with_capacity(plan.len());
         for mirror in plan {
             let id = MirrorId(self.next.mirror);

@@ -1,8 +1,8 @@
 //! Remembers the mirrors whose copies may have *holes*: blocks that look as if they were never
 //! written, although another copy has them.
 //!
-//! Below [`Level::SECTORS`], a resync left such a hole wherever its source could not read a tag.
-//! So a cluster that reaches this level compares the copies of each mirror once.
+//! Up to 1.0.0-rc.3, a resync left such a hole wherever its source could not read a tag. So a
+//! cluster of such a release compares the copies of each mirror once after its upgrade.
 //!
 //! Excludes: the comparison (`mirror`), and its schedule (`node`).
 
@@ -14,7 +14,8 @@ impl Config {
     /// Whether the copies of a mirror may lack blocks without saying so.
     #[must_use]
     pub fn may_have_holes(&self, mirror: MirrorId) -> bool {
-        self.level < Level::SECTORS || self.unchecked_mirrors.contains(&mirror)
+        // The offline tools read a stopped cluster without an upgrade.
+        self.level < Level::FLOOR || self.unchecked_mirrors.contains(&mirror)
     }
 
     /// Whether a copy may have a hole where another one has a block from the epoch `written`. That
@@ -27,13 +28,6 @@ impl Config {
         self.may_have_holes(mirror)
             && self.rollbacks.has_synced_after(disk, written)
             && !self.last_revert(info.fs).abandons(written)
-    }
-
-    /// Lists all mirrors for the comparison. Call this before the level rises.
-    pub(super) fn suspect_holes(&mut self) {
-        if self.level < Level::SECTORS {
-            self.unchecked_mirrors = self.mirrors.keys().copied().collect();
-        }
     }
 
     pub(super) fn note_holes_filled(&mut self, mirrors: &VecSet<MirrorId>) {

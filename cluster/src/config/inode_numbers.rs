@@ -122,7 +122,7 @@ mod tests {
 
     fn of_rc4() -> Config {
         let mut config = test_config(3, 2, REGION_BLOCKS);
-        config.level = Level::SECTORS;
+        config.level = Level::FLOOR;
         config.apply(&Command::FsFormatted { fs: FS });
         config
     }
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn only_level_15_formats_with_portable_numbers() {
         for (level, numbering) in [
-            (Level::SECTORS, Numbering::Plain),
+            (Level::FLOOR, Numbering::Plain),
             (Level::GUARDS, Numbering::Portable),
         ] {
             let mut config = of_rc4();

@@ -28,17 +28,6 @@ impl Config {
                 "{id}: not listed by its file system"
             );
 
-            let stay = mirror.members.iter().filter(|m| self.stays(m.disk));
-            // The planner drops a surplus a moment after it has come about.
-            let moving = if self.is_planned() {
-                mirror.members.len()
-            } else {
-                usize::from(self.level >= super::Level::POOL)
-            };
-            assert!(
-                stay.clone().count() <= fs.map_or(0, |f| usize::from(f.copies)) + moving,
-                "{id}: too many copies"
-            );
             assert!(
                 mirror.blocks > 0 && mirror.blocks % REGION_BLOCKS == 0,
                 "{id}: size {}",
@@ -56,12 +45,6 @@ impl Config {
             assert!(
                 !is_out || in_sync.len() == 1,
                 "{id}: writes wait for a disk that is out"
-            );
-
-            let nodes: VecSet<_> = stay.clone().map(|m| self.node_of(m.disk)).collect();
-            assert!(
-                stay.count() <= nodes.len() + if self.can_shrink() { moving } else { 0 },
-                "{id}: two copies on one node"
             );
 
             let disks: VecSet<_> = mirror.members.iter().map(|m| m.disk).collect();

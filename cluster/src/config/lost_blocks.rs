@@ -11,7 +11,7 @@
 //!
 //! Excludes: finding lost blocks (`mirror`), and keeping the list up to date (`node`).
 
-use super::{Applied, Config, Level, refuse};
+use super::Config;
 use crate::ids::{BlockNo, FsId, MirrorId};
 use serde::{Deserialize, Serialize};
 
@@ -295,19 +295,6 @@ impl LostBlocks {
 }
 
 impl Config {
-    pub(super) fn change_lost_blocks(
-        &mut self,
-        changes: &[LostBlockChange],
-    ) -> Result<(), Applied> {
-        if self.level < Level::SECTORS {
-            return Err(refuse(
-                "not all nodes have reported a version with the list of lost blocks yet",
-            ));
-        }
-        self.lost_blocks.apply(changes);
-        Ok(())
-    }
-
     /// Drops the runs whose mirrors are gone.
     pub(super) fn settle_lost_blocks(&mut self) {
         let runs = &mut self.lost_blocks.runs;

@@ -35,7 +35,7 @@ mod tests {
         let fs = FsId(1);
         let share = Command::Pool(PoolCommand::ShareMappings(fs, true));
         let mut config = test_config(3, 2, crate::ids::REGION_BLOCKS);
-        config.level = Level::SECTORS;
+        config.level = Level::FLOOR;
         assert!(matches!(config.apply(&share), Applied::Refused(_)));
 
         config.level = Level::GUARDS;

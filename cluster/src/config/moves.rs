@@ -3,9 +3,9 @@
 //! These commands only record the wish. The planner then moves the copies, and the last step
 //! retires the empty disk.
 
+use super::areas::{AREA_REGIONS_MAX, free_space_on};
 use super::older_copies::Fallback;
-use super::replay::layout;
-use super::{Applied, Config, DiskHealth, Level, Member, MemberState, MirrorInfo, Waste, refuse};
+use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 
@@ -50,7 +50,7 @@ impl Config {
     }
 
     /// The number of copies that a mirror lacks.
-    pub(super) fn lacks(&self, mirror: &MirrorInfo) -> usize {
+    fn lacks(&self, mirror: &MirrorInfo) -> usize {
         self.wanted(mirror)
             .saturating_sub(self.count_copies(mirror, |m| self.stays(m.disk)))
     }
@@ -60,10 +60,6 @@ impl Config {
     #[must_use]
     pub fn count_copies(&self, mirror: &MirrorInfo, counts: impl Fn(&Member) -> bool) -> usize {
         let copies = mirror.members.iter().filter(|copy| counts(copy));
-        // The commands of older logs must keep their effect.
-        if !self.can_shrink() {
-            return copies.count();
-        }
         copies
             .map(|copy| self.node_of(copy.disk))
             .collect::<VecSet<_>>()
@@ -191,17 +187,11 @@ impl Config {
         self.placement.labels.remove(&id);
         self.drains.nodes.remove(&id);
         self.epoch = self.epoch.next();
-        self.heal(self.epoch);
-        self.shed();
+        self.retire_empty();
         Ok(Applied::Ok)
     }
 
     pub(super) fn give_up_disk(&mut self, id: DiskId, fallback: Fallback) -> Result<(), Applied> {
-        if self.level < Level::REVERTS {
-            return Err(refuse(
-                "not all nodes have reported a version that can give up a disk yet",
-            ));
-        }
         if self.serves(id) {
             return Err(refuse(format!("{id} works: its copies must move first")));
         }
@@ -304,6 +294,20 @@ impl Config {
         }
     }
 
+    /// Follows the mark that the copies on some disks must move, or its removal. The planner moves
+    /// them. An error changes nothing.
+    pub(super) fn move_off(&mut self, on: &VecSet<DiskId>, leave: bool) -> Result<(), String> {
+        let is_out =
+            |disk: DiskId| on.contains(&disk) && self.disks.get(&disk).is_some_and(|d| d.is_out());
+        if leave && let Some((_, fs)) = self.only_on(is_out).first() {
+            return Err(format!(
+                "a disk that is out has the only current copy of a part of file system {fs}"
+            ));
+        }
+        self.retire_empty();
+        Ok(())
+    }
+
     pub(super) fn node_leave(&mut self, id: NodeId, leave: bool) -> Result<Applied, Applied> {
         let others = self
             .nodes
@@ -390,22 +394,19 @@ impl Config {
         }
 
         self.disk_found(id)?;
-        // If the node already has a copy of the same mirror, the more complete one stays.
-        self.drop_surplus();
-        self.heal(self.epoch);
-        self.shed();
+
+        self.retire_empty();
         Ok(Applied::Ok)
     }
 
     pub(super) fn clear_free_space(&mut self, disk: DiskId) -> Applied {
-        let free = layout::free_space_on(self, |other| other == disk)
+        let free = free_space_on(self, |other| other == disk)
             .into_iter()
             .filter(|piece| piece.regions > 0);
         let mut areas = Vec::new();
         for piece in free {
-            for first in (0..piece.regions).step_by(layout::AREA_REGIONS_MAX as usize) {
-                let blocks =
-                    (piece.regions - first).min(layout::AREA_REGIONS_MAX) as u32 * REGION_BLOCKS;
+            for first in (0..piece.regions).step_by(AREA_REGIONS_MAX as usize) {
+                let blocks = (piece.regions - first).min(AREA_REGIONS_MAX) as u32 * REGION_BLOCKS;
                 areas.push((
                     disk,
                     Waste {
@@ -450,7 +451,7 @@ impl Config {
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();
-        self.shed();
+        self.retire_empty();
         Ok(Applied::Ok)
     }
 

@@ -112,7 +112,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Applied, Command, Level, PoolCommand};
+    use crate::config::{Applied, Command, PoolCommand};
     use crate::ids::{NodeId, REGION_BLOCKS};
     use crate::planner;
     use crate::testing::test_config;
@@ -124,7 +124,6 @@ mod tests {
 
     fn without_the_second() -> Config {
         let mut config = test_config(3, 2, REGION_BLOCKS);
-        config.level = Level::REVERTS;
         let epoch = config.epoch;
         config.apply(&Command::Recovered { epoch });
         config.apply(&Command::DiskMissing { disk: SECOND });
@@ -136,7 +135,7 @@ mod tests {
     }
 
     fn give_up(config: &mut Config, disk: DiskId) -> bool {
-        config.apply(&Command::Pool(PoolCommand::GiveUpDisk(disk))) == Applied::Ok
+        config.apply(&Command::Pool(PoolCommand::AcceptLoss(Drainee::Disk(disk)))) == Applied::Ok
     }
 
     #[test]

@@ -87,9 +87,7 @@ impl Config {
             .iter()
             .find(|(other, n)| **other != id && n.addr == addr)
             .map(|(other, n)| (*other, n.up));
-        if let Some((other, is_up)) = occupant
-            && (is_up || self.level < super::Level::MACHINES)
-        {
+        if let Some((other, true)) = occupant {
             return Err(refuse(format!(
                 "{name} cannot be at {addr}: that is the address of {}",
                 self.node_name(other)
@@ -108,7 +106,7 @@ impl Config {
             )));
         }
 
-        if !std::mem::replace(&mut node.up, true) && self.level >= super::Level::POOL {
+        if !std::mem::replace(&mut node.up, true) {
             self.returns.insert(id, next);
         }
         node.incarnation = incarnation;

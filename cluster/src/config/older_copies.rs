@@ -4,12 +4,12 @@
 //! failed needs a full resync, although its copies may lack only one write. So the configuration
 //! keeps the age of such copies separately.
 //!
-//! Invariant: the commands from before [`Level::SECTORS`] still choose by `since` alone, because
-//! the logs of older releases contain them.
+//! Invariant: `NodeRemove` still chooses by `since` alone, because the logs of older releases
+//! contain it.
 //!
 //! Excludes: the removal of the lost disks (`moves`), and the scrub itself (`mirror`).
 
-use super::{Applied, Command, Config, Drainee, Level, Member, MemberState, PoolCommand, refuse};
+use super::{Applied, Command, Config, Drainee, Member, MemberState, PoolCommand};
 use crate::VecMap;
 use crate::ids::{DiskId, Epoch, FsId, MirrorId};
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ const UNKNOWN_AGE: Epoch = Epoch(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OlderCopies {
     /// The last epoch in which each of them was current.
-    ages: VecMap<(MirrorId, DiskId), Epoch>,
+    pub(super) ages: VecMap<(MirrorId, DiskId), Epoch>,
     /// The epoch that began when such a copy last took over on each disk.
     promoted: VecMap<DiskId, Epoch>,
 }
@@ -50,16 +50,7 @@ impl Config {
     /// The command that removes a lost disk or node, and continues with older copies.
     #[must_use]
     pub fn command_to_give_up(&self, lost: Drainee) -> Command {
-        if self.level >= Level::SECTORS {
-            return Command::Pool(PoolCommand::AcceptLoss(lost));
-        }
-        match lost {
-            Drainee::Disk(disk) => Command::Pool(PoolCommand::GiveUpDisk(disk)),
-            Drainee::Node(node) => Command::NodeRemove {
-                node,
-                accept_loss: true,
-            },
-        }
+        Command::Pool(PoolCommand::AcceptLoss(lost))
     }
 
     /// The last epoch in which an outdated copy was current. `None` if it is in sync, or if
@@ -70,7 +61,7 @@ impl Config {
         if since > Epoch(0) {
             return Some(since);
         }
-        if self.level < Level::SECTORS || !self.rollbacks.is_filled(mirror, copy.disk) {
+        if !self.rollbacks.is_filled(mirror, copy.disk) {
             return None;
         }
 
@@ -111,11 +102,6 @@ impl Config {
     }
 
     pub(super) fn accept_loss(&mut self, lost: Drainee) -> Result<(), Applied> {
-        if self.level < Level::SECTORS {
-            return Err(refuse(
-                "not all nodes have reported a version that knows the age of each copy yet",
-            ));
-        }
         match lost {
             Drainee::Disk(disk) => self.give_up_disk(disk, Fallback::WholeCopies),
             Drainee::Node(node) => self.node_remove(node, Fallback::WholeCopies).map(drop),
@@ -135,7 +121,7 @@ impl Config {
 
     /// Records the age of a copy that is about to get a full resync.
     pub(super) fn note_age(&mut self, mirror: MirrorId, disk: DiskId, age: Epoch) {
-        if self.level >= Level::SECTORS && age > Epoch(0) {
+        if age > Epoch(0) {
             self.older_copies.ages.insert((mirror, disk), age);
         }
     }
@@ -188,7 +174,6 @@ mod tests {
     /// Applies commands to a cluster of three nodes, with a recovery before each.
     fn after(copies: u32, commands: &[Command]) -> Config {
         let mut config = test_config(3, copies, REGION_BLOCKS);
-        config.level = Level::SECTORS;
         for command in commands {
             let epoch = config.epoch;
             config.apply(&Command::Recovered { epoch });

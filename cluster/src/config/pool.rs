@@ -8,8 +8,6 @@
 //! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`),
 //! shrinking (`release`).
 
-use super::older_copies::Fallback;
-use super::replay::layout;
 use super::{
     Applied, Config, DiskHealth, Drainee, FsInfo, Level, PlanStep, RetentionCommand,
     SnapshotCommand, refuse,
@@ -44,12 +42,13 @@ pub struct Drains {
     pub disks: VecSet<DiskId>,
 }
 
-/// See [`super::Command::Pool`]. Add new ones at the end.
+/// See [`super::Command::Pool`]. Add new ones at the end. No member proposes those that are marked
+/// as old, and `legacy` applies them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolCommand {
-    /// These nodes know the pool. It exists from now on, unless the cluster has other nodes.
+    /// Old: begins level 1, unless the cluster has other nodes than these.
     Enable(VecSet<NodeId>),
-    /// Creates a pooled file system.
+    /// Old: creates a pooled file system.
     Create {
         /// Its name, which must not be in use.
         name: String,
@@ -60,8 +59,7 @@ pub enum PoolCommand {
         /// Its limit in blocks.
         limit: Option<u64>,
     },
-    /// Gives a file system more mirrors, in a new epoch. Ignored unless it has this many, because
-    /// several nodes may ask at once.
+    /// Old: gives a file system more mirrors, in a new epoch. Ignored unless it has this many.
     Extend(FsId, u32),
     /// Sets a file system's limit in blocks, and makes it a pooled one.
     SetLimit(FsId, Option<u64>),
@@ -69,12 +67,11 @@ pub enum PoolCommand {
     SetCopies(FsId, u8),
     /// Renames a file system.
     Rename(FsId, String),
-    /// Starts or ends the move of one copy.
+    /// Old: starts or ends the move of one copy.
     Balance,
     /// Stops the balancing after the current move, or continues it.
     StopBalance(bool),
-    /// These nodes know this command and those below. The cluster accepts them from now on, unless
-    /// it has other nodes.
+    /// Old: like `Enable`, for level 2.
     EnableShrinking(VecSet<NodeId>),
     /// Gives empty mirrors back to the pool. Begins a new revision even without mirrors, which ends
     /// the nodes' promises.
@@ -88,16 +85,14 @@ pub enum PoolCommand {
     /// Moves all copies off a node or a disk, which stays in the cluster. `false` lets it take
     /// copies again.
     Drain(Drainee, bool),
-    /// These nodes know this command and those below. See [`Config::has_safeguards`]. Refused if
-    /// the cluster has other nodes.
+    /// Old: like `Enable`, for level 3.
     EnableSafeguards(VecSet<NodeId>),
     /// A repair that began in this epoch has ended. The mirrors that had reverted by then are no
     /// longer suspect.
     Repaired(FsId, Epoch),
     /// An administrator has acknowledged that mirrors have reverted, up to this epoch.
     Acknowledge(Epoch),
-    /// These nodes know a level from [`Level::PLANNER`] to [`Level::TENANCIES`]. The cluster has it
-    /// from now on, unless it has other nodes.
+    /// Old: like `Enable`, for a level from 4 to 11.
     Raise(Level, VecSet<NodeId>),
     /// Takes all the steps of a plan in one new revision, or none. Refused unless the planner saw
     /// this revision.
@@ -106,26 +101,23 @@ pub enum PoolCommand {
     Label(NodeId, String, Option<String>),
     /// Sets the key of the labels that must differ between the copies of a file system.
     SetSpread(FsId, Option<String>),
-    /// Sets the number of blocks that no trim takes from a file system. It needs
-    /// [`Level::REVISIONS`].
+    /// Sets the number of blocks that no trim takes from a file system.
     SetReserve(FsId, u64),
-    /// Changes the snapshots of a file system. It needs [`Level::SNAPSHOTS`].
+    /// Changes the snapshots of a file system.
     Snapshots(FsId, SnapshotCommand),
-    /// Changes how long the snapshots of a file system stay. It needs [`Level::HOLDS`].
+    /// Changes how long the snapshots of a file system stay.
     Retention(FsId, RetentionCommand),
-    /// Changes the role of a file system, or the options of its replications. It needs
-    /// [`Level::HOLDS`].
+    /// Changes the role of a file system, or the options of its replications.
     Sites(FsId, super::SiteCommand),
-    /// Changes the tenancies of a file system. It needs [`Level::TENANCIES`].
+    /// Changes the tenancies of a file system.
     Tenancies(FsId, super::TenancyCommand),
-    /// Deals with disks that were rolled back. It needs [`Level::MACHINES`].
+    /// Deals with disks that were rolled back.
     Rollbacks(super::RollbackCommand),
-    /// Changes the timing. It needs [`Level::MACHINES`].
+    /// Changes the timing.
     Timings(super::TimingCommand),
-    /// Like `Raise`, for [`Level::MACHINES`]. A restored machine can run an older program, which
-    /// would ignore `Raise` and become a member. So each new level needs a command that stops it.
+    /// Old: like `Enable`, for level 12.
     EnableMachines(VecSet<NodeId>),
-    /// Gives a disk more data blocks, which its label has already. It needs [`Level::MACHINES`].
+    /// Gives a disk more data blocks, which its label has already.
     GrowDisk {
         /// The disk that has grown.
         disk: DiskId,
@@ -134,36 +126,32 @@ pub enum PoolCommand {
         /// Whether the new blocks were certainly never written. Otherwise their node clears them.
         is_clear: bool,
     },
-    /// Sets the priority of background work. It needs [`Level::MACHINES`].
+    /// Sets the priority of background work.
     SetPriority(super::Priority),
-    /// Changes the class of a disk or a file system. It needs [`Level::MACHINES`].
+    /// Changes the class of a disk or a file system.
     Classes(super::ClassCommand),
-    /// These nodes know [`Level::REVERTS`]. The cluster has it from now on, unless it has other
-    /// nodes.
+    /// Old: like `Enable`, for level 13.
     EnableReverts(VecSet<NodeId>),
-    /// Removes a disk that is out of service, with the writes that only it has. Older copies take
-    /// over in a new epoch. Refused if a mirror has none. It needs [`Level::REVERTS`].
+    /// Old: like `AcceptLoss`, but no copy that needs a full resync takes over.
     GiveUpDisk(DiskId),
-    /// Switches the events for the changes of other nodes on or off. It needs [`Level::REVERTS`].
+    /// Switches the events for the changes of other nodes on or off.
     SetEvents(FsId, bool),
-    /// These nodes know [`Level::SECTORS`]. The cluster has it from now on, unless it has other
-    /// nodes.
+    /// Old: like `Enable`, for level 14.
     EnableSectors(VecSet<NodeId>),
     /// A node has compared the copies of these mirrors, and has filled their holes. See
     /// [`Config::may_have_holes`].
     HolesFilled(VecSet<MirrorId>),
-    /// Like `GiveUpDisk`, or `NodeRemove` with an accepted loss. But a copy that needs a full
-    /// resync can take over too, if it was ever filled. It needs [`Level::SECTORS`].
+    /// Removes a disk or a node that is out of service, with the writes that only it has. Older
+    /// copies take over in a new epoch. Refused if a mirror has none that was ever filled.
     AcceptLoss(Drainee),
-    /// Changes the list of lost blocks. It needs [`Level::SECTORS`].
+    /// Changes the list of lost blocks.
     LostBlocks(Vec<super::LostBlockChange>),
-    /// Changes the settings of the healing, or reclaims stand-ins. It needs [`Level::SECTORS`].
+    /// Changes the settings of the healing, or reclaims stand-ins.
     StandIns(super::StandInCommand),
-    /// Deals with a dead disk that has the only copies of some mirrors. It needs
-    /// [`Level::SECTORS`].
+    /// Deals with a dead disk that has the only copies of some mirrors.
     SoleCopies(super::SoleCopyCommand),
     /// These nodes know [`Level::GUARDS`]. The cluster has it from now on, unless it has other
-    /// nodes.
+    /// nodes. Each level needs a command of its own, which stops an older program that reads it.
     EnableGuards(VecSet<NodeId>),
     /// Lets several nodes store into the mappings of one file, or not. It needs [`Level::GUARDS`].
     ShareMappings(FsId, bool),
@@ -185,12 +173,6 @@ pub(crate) fn capacity(free_space: &VecMap<NodeId, u64>, copies: usize) -> u64 {
 }
 
 impl Config {
-    /// Whether all nodes know how to release mirrors, to drain, and to balance the disks of a node.
-    #[must_use]
-    pub fn can_shrink(&self) -> bool {
-        self.level >= Level::SHRINKING
-    }
-
     /// Whether new mirrors may use a disk, now or when it is back.
     pub(crate) fn is_pooled(&self, disk: DiskId) -> bool {
         self.stays(disk)
@@ -200,12 +182,8 @@ impl Config {
                 .is_some_and(|disk| disk.health != DiskHealth::Failed)
     }
 
-    /// The number of disks in the pool, and their average number of regions.
-    pub(crate) fn average_disk(&self) -> (u64, u64) {
-        self.average_disk_in(None)
-    }
-
-    /// Like `average_disk`, for one class. All disks stand in for a class that has none.
+    /// The number of a class's disks in the pool, and their average number of regions. All disks
+    /// stand in for a class that has none.
     pub(crate) fn average_disk_in(&self, class: Option<super::Class>) -> (u64, u64) {
         let class = class.filter(|class| self.has_class(*class));
         let sizes = self
@@ -280,47 +258,6 @@ impl Config {
 
     fn change_pool(&mut self, command: &PoolCommand) -> Result<Applied, Applied> {
         match command {
-            PoolCommand::Enable(nodes) if self.nodes.keys().eq(nodes) => {
-                self.returns = nodes
-                    .iter()
-                    .map(|node| (*node, self.up_since(*node)))
-                    .collect();
-                self.level = self.level.max(Level::POOL);
-            }
-            _ if self.level < Level::POOL => {
-                return Err(refuse(
-                    "not all nodes have reported a version with the pool yet",
-                ));
-            }
-            PoolCommand::Enable(_) => {}
-            PoolCommand::Create {
-                name,
-                uuid,
-                copies,
-                limit,
-            } => {
-                self.check_fs_name(name)?;
-                layout::plan(self, *copies, Some(1)).map_err(refuse)?;
-                let fs = FsId(self.next.fs);
-                self.next.fs += 1;
-                self.filesystems.insert(
-                    fs,
-                    FsInfo {
-                        name: name.clone(),
-                        uuid: *uuid,
-                        copies: *copies,
-                        mirrors: Vec::new(),
-                        formatted: false,
-                    },
-                );
-                self.pool.limits.insert(fs, *limit);
-                return self.extend(fs).map(|()| Applied::Fs(fs));
-            }
-            PoolCommand::Extend(fs, known) => {
-                if self.filesystem(*fs)?.mirrors.len() == *known as usize {
-                    self.extend(*fs)?;
-                }
-            }
             PoolCommand::SetLimit(fs, limit) => {
                 let size = self.size_of(*fs);
                 let name = &self.filesystem(*fs)?.name;
@@ -338,74 +275,28 @@ impl Config {
                 self.check_fs_name(name)?;
                 self.filesystem(*fs)?.name.clone_from(name);
             }
-            PoolCommand::Balance => self.balance(),
             PoolCommand::StopBalance(stop) => self.pool.is_stopped = *stop,
-            PoolCommand::EnableShrinking(nodes) if self.nodes.keys().eq(nodes) => {
-                self.level = self.level.max(Level::SHRINKING)
-            }
-            _ if !self.can_shrink() => {
-                return Err(refuse(
-                    "not all nodes have reported a version that can trim and drain yet",
-                ));
-            }
-            PoolCommand::EnableShrinking(_) => {}
+
             PoolCommand::Release { revision, mirrors } => self.release(*revision, mirrors),
             PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
-            PoolCommand::EnableSafeguards(nodes) if self.nodes.keys().eq(nodes) => {
-                self.enable_safeguards()
-            }
-            _ if !self.has_safeguards() => {
-                return Err(refuse(
-                    "not all nodes have reported a version with the safeguards yet",
-                ));
-            }
-            PoolCommand::EnableSafeguards(_) => {}
+
             PoolCommand::Repaired(fs, began) => self.note_repaired(*fs, *began),
             PoolCommand::Acknowledge(upto) => self.note_acknowledged(*upto),
-            PoolCommand::Raise(level, nodes)
-                if self.nodes.keys().eq(nodes) && *level <= Level::TENANCIES =>
-            {
-                self.level = self.level.max(*level);
-            }
-            _ if !self.is_planned() => {
-                return Err(refuse(
-                    "not all nodes have reported a version with the planner yet",
-                ));
-            }
-            PoolCommand::EnableMachines(nodes) if self.nodes.keys().eq(nodes) => {
-                self.level = self.level.max(Level::MACHINES);
-            }
-            PoolCommand::EnableReverts(nodes) if self.nodes.keys().eq(nodes) => {
-                self.keep_unrecorded_reverts();
-                self.level = self.level.max(Level::REVERTS);
-            }
-            PoolCommand::EnableSectors(nodes) if self.nodes.keys().eq(nodes) => {
-                self.suspect_holes();
-                self.introduce_healing();
-                self.level = self.level.max(Level::SECTORS);
-            }
+
             PoolCommand::EnableGuards(nodes) if self.nodes.keys().eq(nodes) => {
                 self.introduce_portable_numbers();
                 self.level = self.level.max(Level::GUARDS);
             }
-            PoolCommand::Raise(..)
-            | PoolCommand::EnableGuards(_)
-            | PoolCommand::EnableSectors(_)
-            | PoolCommand::EnableMachines(_)
-            | PoolCommand::EnableReverts(_) => {}
+            PoolCommand::EnableGuards(_) => {}
             PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
             PoolCommand::Label(node, key, value) => self.label(*node, key, value.as_deref())?,
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,
-            _ if self.level < Level::REVISIONS => {
-                return Err(refuse(
-                    "not all nodes have reported a version with reserves yet",
-                ));
-            }
+
             PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
             PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
             PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
             PoolCommand::Timings(command) => self.change_timing(command)?,
-            PoolCommand::SetPriority(priority) => self.set_priority(*priority)?,
+            PoolCommand::SetPriority(priority) => self.set_priority(*priority),
             PoolCommand::Classes(command) => self.change_classes(*command)?,
             PoolCommand::Sites(fs, command) => self.change_sites(*fs, command)?,
             PoolCommand::Tenancies(fs, command) => self.change_tenancies(*fs, command)?,
@@ -415,7 +306,6 @@ impl Config {
                 is_clear,
             } => self.disk_grow(*disk, *blocks, *is_clear)?,
             PoolCommand::Rollbacks(command) => self.change_rollbacks(command)?,
-            PoolCommand::GiveUpDisk(disk) => self.give_up_disk(*disk, Fallback::TrustedCopies)?,
             PoolCommand::AcceptLoss(lost) => self.accept_loss(*lost)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
             PoolCommand::ShareMappings(fs, are_shared) => self.share_mappings(*fs, *are_shared)?,
@@ -423,9 +313,20 @@ impl Config {
                 self.switch_inode_numbers(*fs, *revision)?;
             }
             PoolCommand::HolesFilled(mirrors) => self.note_holes_filled(mirrors),
-            PoolCommand::LostBlocks(changes) => self.change_lost_blocks(changes)?,
+            PoolCommand::LostBlocks(changes) => self.lost_blocks.apply(changes),
             PoolCommand::StandIns(command) => self.change_stand_ins(command)?,
             PoolCommand::SoleCopies(command) => self.change_sole_copies(command)?,
+            PoolCommand::Enable(_)
+            | PoolCommand::Create { .. }
+            | PoolCommand::Extend(..)
+            | PoolCommand::Balance
+            | PoolCommand::EnableShrinking(_)
+            | PoolCommand::EnableSafeguards(_)
+            | PoolCommand::Raise(..)
+            | PoolCommand::EnableMachines(_)
+            | PoolCommand::EnableReverts(_)
+            | PoolCommand::GiveUpDisk(_)
+            | PoolCommand::EnableSectors(_) => unreachable!("`legacy` applies {command:?}"),
         }
         Ok(Applied::Ok)
     }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the last current copy of a mirror stays. That mirror reverts, and gets a repair.
 
-use super::{Applied, Config, Level, Member, MemberState, Waste, refuse};
+use super::{Applied, Config, Member, MemberState, Waste, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ impl Config {
         memory: u32,
         used: UsedNumbers,
     ) -> Result<Applied, Applied> {
-        if self.level < Level::MACHINES || used.epoch >= EPOCH_MAX {
+        if used.epoch >= EPOCH_MAX {
             let name = self.node_name(id);
             return Err(refuse(format!("{name} cannot rejoin this cluster")));
         }

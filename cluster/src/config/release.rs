@@ -109,6 +109,6 @@ impl Config {
 
         self.discard(gone);
         self.revise();
-        self.shed();
+        self.retire_empty();
     }
 }

@@ -35,8 +35,7 @@ pub enum Expiry {
     AfterNext,
     /// The cluster deletes it at this time, in seconds since 1970.
     At(u64),
-    /// It has work that a stream has overwritten, so only an administrator deletes it. This needs
-    /// [`Level::MACHINES`].
+    /// It has work that a stream has overwritten, so only an administrator deletes it.
     Never,
 }
 
@@ -51,7 +50,7 @@ pub enum Work {
     Diff,
     /// It serves a mount of the snapshot.
     Mount,
-    /// A client copies a volume out of the snapshot. This needs [`Level::REVERTS`].
+    /// A client copies a volume out of the snapshot.
     Clone,
     /// A client restores from the snapshot, perhaps in several steps. This needs
     /// [`Level::GUARDS`].
@@ -113,7 +112,7 @@ pub enum RetentionCommand {
     Work(Life, VecSet<(SnapshotPoint, Work)>),
     /// Gives a date to those of these snapshots that wait for one.
     Expire(VecSet<SnapshotPoint>, u64),
-    /// Like `Take`, for a snapshot of some directories. It needs [`Level::SCOPES`].
+    /// Like `Take`, for a snapshot of some directories.
     TakeScoped {
         /// The attempt for which all nodes have stopped their writers.
         attempt: Attempt,
@@ -126,7 +125,7 @@ pub enum RetentionCommand {
         /// The directories that it covers.
         scope: SnapshotScope,
     },
-    /// Adds a scoped schedule, or replaces the one with its paths. It needs [`Level::SCOPES`].
+    /// Adds a scoped schedule, or replaces the one with its paths.
     SetScopedSchedule(ScopedSchedule),
     /// Removes the scoped schedule with these paths. Its snapshots stay.
     RemoveScopedSchedule(Vec<String>),
@@ -185,9 +184,6 @@ impl Config {
         expiry: Option<Expiry>,
     ) -> Result<(), String> {
         let all = self.snapshots_of(fs);
-        if self.level < Level::HOLDS {
-            return all.admit(title);
-        }
 
         let shown = all.shown().count();
         let (count, limit) = match title.origin {
@@ -234,22 +230,6 @@ impl Config {
         fs: FsId,
         command: &RetentionCommand,
     ) -> Result<(), Applied> {
-        if self.level < Level::HOLDS {
-            return Err(refuse(
-                "not all nodes have reported a version with holds yet",
-            ));
-        }
-
-        let has_scope = matches!(
-            command,
-            RetentionCommand::TakeScoped { .. } | RetentionCommand::SetScopedSchedule(_)
-        );
-        if has_scope && self.level < Level::SCOPES {
-            return Err(refuse(
-                "not all nodes have reported a version with snapshots of directories yet",
-            ));
-        }
-
         self.filesystem(fs)?;
         if let RetentionCommand::Take {
             attempt,
@@ -428,7 +408,7 @@ mod tests {
             formatted: true,
         };
         Config {
-            level: Level::HOLDS,
+            level: Level::OWN,
             filesystems: [(FS, info)].into(),
             ..Config::default()
         }

@@ -6,11 +6,11 @@
 //!
 //! Invariants:
 //! - The record stays as long as its file system, because a node may return at any time.
-//! - No command depends on the record. So nodes keep it at each level, also beside older nodes.
+//! - No command depends on the record.
 //!
 //! Excludes: the repair and the report (`safeguards`).
 
-use super::{Config, Level, SnapshotPoint};
+use super::{Config, SnapshotPoint, legacy};
 use crate::ids::{Epoch, FsId, MirrorId};
 use serde::{Deserialize, Serialize};
 
@@ -43,35 +43,7 @@ impl Config {
     pub fn last_revert(&self, fs: FsId) -> Revert {
         match self.reverts.get(&fs) {
             Some(revert) => *revert,
-            None if self.level < Level::REVERTS => self.unrecorded_revert(fs),
-            None => Revert::default(),
-        }
-    }
-
-    /// A configuration that comes from an older node has no record. Its open losses stand in.
-    fn unrecorded_revert(&self, fs: FsId) -> Revert {
-        let safeguards = &self.safeguards;
-        let mut revert = Revert::default();
-        for (mirror, epoch) in safeguards.suspect.iter().chain(&safeguards.unacknowledged) {
-            if self.belongs_to(*mirror, fs) {
-                revert.epoch = revert.epoch.max(*epoch);
-            }
-        }
-        revert
-    }
-
-    /// Records the reverts for which open losses stand in. Call this before these stop doing so,
-    /// because a last revert must not fall.
-    pub(super) fn keep_unrecorded_reverts(&mut self) {
-        if self.level < Level::PLANNER {
-            return;
-        }
-
-        for fs in Vec::from_iter(self.filesystems.keys().copied()) {
-            let revert = self.last_revert(fs);
-            if revert != Revert::default() {
-                self.reverts.insert(fs, revert);
-            }
+            None => legacy::unrecorded_revert(self, fs),
         }
     }
 
@@ -80,10 +52,6 @@ impl Config {
         let Some(fs) = self.mirrors.get(&mirror).map(|info| info.fs) else {
             return;
         };
-        // The encodings of earlier levels have no place for the record.
-        if self.level < Level::PLANNER {
-            return;
-        }
 
         let snapshots = self.snapshots_of(fs).made;
         let revert = self.reverts.entry(fs).or_default();

@@ -55,8 +55,7 @@ impl Config {
         }
     }
 
-    /// The current revision. Below [`Level::REVISIONS`] it equals the epoch, so older programs can
-    /// name it.
+    /// The current revision.
     #[must_use]
     pub fn revision(&self) -> Revision {
         Revision(self.epoch.0 + self.revisions.count)
@@ -71,19 +70,13 @@ impl Config {
 
     /// Begins the revision that follows a growth or a trim.
     pub(super) fn revise(&mut self) {
-        if self.level >= Level::REVISIONS {
-            self.revisions.count += 1;
-        } else {
-            self.epoch = self.epoch.next();
-        }
+        self.revisions.count += 1;
     }
 
     pub(super) fn count_cleared(&mut self, disk: DiskId) {
-        if self.level >= Level::REVISIONS {
-            self.revisions
-                .cleared
-                .retain(|disk, _| self.disks.contains_key(disk));
-            *self.revisions.cleared.entry(disk).or_default() += 1;
-        }
+        self.revisions
+            .cleared
+            .retain(|disk, _| self.disks.contains_key(disk));
+        *self.revisions.cleared.entry(disk).or_default() += 1;
     }
 }

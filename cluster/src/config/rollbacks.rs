@@ -17,7 +17,7 @@ mod later_copies;
 
 pub use forgotten::ForgottenTime;
 
-use super::{Applied, Config, Level, Member, MemberState, refuse};
+use super::{Applied, Config, Member, MemberState, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -134,10 +134,10 @@ pub struct Rollbacks {
     /// The reverted mirrors whose cause is a rollback.
     reverted: VecSet<MirrorId>,
     /// The epoch that began when a resync last ended on each disk.
-    synced: VecMap<DiskId, Epoch>,
+    pub(super) synced: VecMap<DiskId, Epoch>,
     /// The copies that are younger than their mirrors, each with the epoch that began when it was
     /// filled.
-    filled: VecMap<(MirrorId, DiskId), Option<Epoch>>,
+    pub(super) filled: VecMap<(MirrorId, DiskId), Option<Epoch>>,
 }
 
 impl Rollbacks {
@@ -226,12 +226,6 @@ impl Config {
     }
 
     pub(super) fn change_rollbacks(&mut self, command: &RollbackCommand) -> Result<(), Applied> {
-        if self.level < Level::MACHINES {
-            return Err(refuse(
-                "not all nodes have reported a version that compares disks yet",
-            ));
-        }
-
         match command {
             RollbackCommand::Compared(epoch, _) if *epoch != self.epoch => return Ok(()),
             RollbackCommand::Compared(_, comparison) => self.note_comparison(comparison),
@@ -493,17 +487,11 @@ impl Config {
 
     /// Records that a copy is worthless until its resync ends.
     pub(super) fn note_empty(&mut self, mirror: MirrorId, disk: DiskId) {
-        if self.level >= Level::MACHINES {
-            self.rollbacks.filled.insert((mirror, disk), None);
-        }
+        self.rollbacks.filled.insert((mirror, disk), None);
     }
 
     /// Records the end of a resync. The caller must begin the next epoch.
     pub(super) fn note_synced(&mut self, mirror: MirrorId, disk: DiskId) {
-        if self.level < Level::MACHINES {
-            return;
-        }
-
         let next = self.epoch.next();
         self.rollbacks.synced.insert(disk, next);
         if let Some(filled) = self.rollbacks.filled.get_mut(&(mirror, disk)) {

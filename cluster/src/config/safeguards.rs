@@ -9,7 +9,7 @@
 //! Excludes: the allocator (`sld`), and the repair (`node`).
 
 use super::Config;
-use crate::ids::{DiskId, Epoch, FsId, MirrorId};
+use crate::ids::{Epoch, FsId, MirrorId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 
@@ -23,13 +23,6 @@ pub struct Safeguards {
 }
 
 impl Config {
-    /// Whether all nodes can check the owners of blocks, respect suspect mirrors, and retire
-    /// replaced disks.
-    #[must_use]
-    pub fn has_safeguards(&self) -> bool {
-        self.level >= super::Level::SAFEGUARDS
-    }
-
     /// The mirrors of a file system in which programs must allocate nothing.
     #[must_use]
     pub fn suspects(&self, fs: FsId) -> VecSet<MirrorId> {
@@ -57,25 +50,11 @@ impl Config {
         self.has_unacknowledged_loss(fs) || !self.suspects(fs).is_empty()
     }
 
-    /// Whether a disk that is out of service may have been replaced. Without the safeguards, such a
-    /// disk stays in the configuration, and only its lack of copies tells it from a failed one.
-    #[must_use]
-    pub fn seems_replaced(&self, disk: DiskId) -> bool {
-        !self.has_safeguards()
-            && self
-                .mirrors
-                .values()
-                .flat_map(|mirror| &mirror.members)
-                .all(|copy| copy.disk != disk)
-    }
-
     /// The first epoch whose resyncs of a mirror count. A revert begins all resyncs of its file
     /// system again, and an earlier report may still be on its way.
     pub(super) fn resyncs_count_from(&self, mirror: MirrorId) -> Epoch {
         let mut first = Epoch(0);
-        if self.level >= super::Level::REVERTS
-            && let Some(info) = self.mirrors.get(&mirror)
-        {
+        if let Some(info) = self.mirrors.get(&mirror) {
             for suspect in self.suspects(info.fs) {
                 first = first.max(self.safeguards.suspect[&suspect]);
             }
@@ -92,22 +71,6 @@ impl Config {
         self.mirrors
             .get(&mirror)
             .is_some_and(|mirror| mirror.fs == fs)
-    }
-
-    pub(super) fn enable_safeguards(&mut self) {
-        // The cluster would never have taken these disks back.
-        let failed = self
-            .disks
-            .iter()
-            .filter(|(_, disk)| disk.health == super::DiskHealth::Failed)
-            .map(|(id, _)| *id);
-        for disk in failed
-            .filter(|disk| self.seems_replaced(*disk))
-            .collect::<Vec<_>>()
-        {
-            self.retire(disk);
-        }
-        self.level = self.level.max(super::Level::SAFEGUARDS);
     }
 
     /// Records that a mirror may lack writes. The caller must start the next epoch.
@@ -127,16 +90,13 @@ impl Config {
                 .to_le_bytes();
         }
 
-        if self.has_safeguards() {
-            self.safeguards.suspect.insert(mirror, self.epoch.next());
-            self.safeguards
-                .unacknowledged
-                .insert(mirror, self.epoch.next());
-        }
+        self.safeguards.suspect.insert(mirror, self.epoch.next());
+        self.safeguards
+            .unacknowledged
+            .insert(mirror, self.epoch.next());
     }
 
     pub(super) fn note_repaired(&mut self, fs: FsId, began: Epoch) {
-        self.keep_unrecorded_reverts();
         let mirrors = self.suspects(fs);
         self.safeguards
             .suspect
@@ -144,7 +104,6 @@ impl Config {
     }
 
     pub(super) fn note_acknowledged(&mut self, upto: Epoch) {
-        self.keep_unrecorded_reverts();
         self.safeguards
             .unacknowledged
             .retain(|_, since| *since > upto);

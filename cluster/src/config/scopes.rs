@@ -338,7 +338,7 @@ mod tests {
             formatted: true,
         };
         let mut config = Config {
-            level: Level::REVERTS,
+            level: Level::OWN,
             filesystems: [(FS, info)].into(),
             ..Config::default()
         };
@@ -357,11 +357,7 @@ mod tests {
             ..ScopedSchedule::default()
         });
         let commands = [take, schedule].map(|command| PoolCommand::Retention(FS, command));
-        for command in &commands {
-            assert!(config.apply_to_pool(command).is_err());
-        }
 
-        config.level = Level::SCOPES;
         for command in &commands {
             assert!(config.apply_to_pool(command).is_ok());
         }

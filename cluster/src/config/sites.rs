@@ -107,7 +107,7 @@ pub struct Promotion {
     pub wall_s: u64,
 }
 
-/// The state of a replica that [`Sites`] lacks. It needs [`Level::MACHINES`].
+/// The state of a replica that [`Sites`] lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRecord {
     /// The interval that its source has named, unless an administrator has retired the replica.
@@ -147,17 +147,6 @@ pub enum SiteCommand {
     TakeOver(String, NodeId),
     /// Like `Replicate`, but refused if the replication has changed since its command has read it.
     Edit(String, Box<super::ReplicaEdit>),
-}
-
-impl SiteCommand {
-    fn level(&self) -> Level {
-        match self {
-            Self::PromoteAt(_) | Self::Expect(_) | Self::DefaultSchedule(_) => Level::MACHINES,
-            Self::Place(..) | Self::TakeOver(..) => Level::REVERTS,
-            Self::Edit(..) => Level::GUARDS,
-            _ => Level::HOLDS,
-        }
-    }
 }
 
 impl Sites {
@@ -230,13 +219,7 @@ impl Snapshots {
 
 impl Config {
     pub(super) fn change_sites(&mut self, fs: FsId, command: &SiteCommand) -> Result<(), Applied> {
-        if self.level < Level::HOLDS {
-            return Err(refuse(
-                "not all nodes have reported a version with the roles of replicas yet",
-            ));
-        }
-
-        if self.level < command.level() {
+        if matches!(command, SiteCommand::Edit(..)) && self.level < Level::GUARDS {
             return Err(refuse(
                 "not all nodes have reported a version that knows this yet",
             ));
@@ -332,7 +315,7 @@ mod tests {
             formatted: true,
         };
         Config {
-            level: Level::HOLDS,
+            level: Level::OWN,
             filesystems: [(FS, info)].into(),
             ..Config::default()
         }
@@ -415,8 +398,7 @@ mod tests {
     fn the_default_schedule_adopts_no_history() {
         let command = SiteCommand::DefaultSchedule(Schedule::default());
         let mut config = config();
-        assert!(config.change_sites(FS, &command).is_err());
-        config.level = Level::MACHINES;
+
         let own = change(&mut config, &command);
         assert!(own.as_replica.has_default_schedule);
 
@@ -442,8 +424,7 @@ mod tests {
         let place = SiteCommand::Place("b2".into(), TargetPlace::Root);
         let order = SiteCommand::Replicate("b2".into(), Box::default());
         let mut config = config();
-        assert!(config.change_sites(FS, &place).is_err());
-        config.level = Level::REVERTS;
+
         for command in [&order, &place, &order] {
             change(&mut config, command);
         }

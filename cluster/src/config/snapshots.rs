@@ -8,7 +8,7 @@
 //! Excludes: the commit barrier that stops the writers for a snapshot point (`sld`), and the blocks
 //! that a snapshot keeps (`fs`).
 
-use super::{Applied, Config, Level, NAME_BYTES_MAX, refuse};
+use super::{Applied, Config, NAME_BYTES_MAX, refuse};
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, NodeId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use std::ops::RangeInclusive;
 pub const SNAPSHOTS_MAX: usize = 250;
 /// The slots. Each is a part of the inode numbers below one name in `.snapshots`.
 pub const SLOTS: RangeInclusive<u8> = 1..=254;
-/// The slot of a snapshot that has no name in `.snapshots`. It needs [`Level::HOLDS`].
+/// The slot of a snapshot that has no name in `.snapshots`.
 pub(super) const NO_SLOT: u8 = 0;
 /// The maximum number of targets of one file system.
 const REPLICAS_MAX: usize = 16;
@@ -296,8 +296,7 @@ pub enum SnapshotCommand {
     Ran(String, Result<Run, String>),
     /// A run for this target has reached its end, but the target lacks files.
     RanWithGaps(String, Run),
-    /// Switches the quotas off, because a revert has undone the creation of this quota file. It
-    /// waits for [`Level::REVERTS`].
+    /// Switches the quotas off, because a revert has undone the creation of this quota file.
     ForgetQuotaFile(u64),
     /// Records that the quotas have limits of this kind. It waits for [`Level::GUARDS`].
     NoteLimitKind(super::LimitKind),
@@ -531,12 +530,6 @@ impl Config {
         fs: FsId,
         command: &SnapshotCommand,
     ) -> Result<(), Applied> {
-        if self.level < Level::SNAPSHOTS {
-            return Err(refuse(
-                "not all nodes have reported a version with snapshots yet",
-            ));
-        }
-
         self.filesystem(fs)?;
         let current = self.attempt(fs);
         let own = self.snapshots.entry(fs).or_default();
@@ -631,6 +624,7 @@ impl Config {
 mod tests {
     use super::super::FsInfo;
     use super::*;
+    use crate::config::Level;
 
     const FS: FsId = FsId(1);
 
@@ -643,7 +637,7 @@ mod tests {
             formatted: true,
         };
         Config {
-            level: Level::SNAPSHOTS,
+            level: Level::OWN,
             filesystems: [(FS, info)].into(),
             ..Config::default()
         }

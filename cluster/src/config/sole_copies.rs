@@ -9,7 +9,7 @@
 //!
 //! Excludes: the other copies that the cluster may need (`needs`).
 
-use super::{Applied, Config, Drainee, Level, MemberState, MirrorInfo, Need, refuse};
+use super::{Applied, Config, Drainee, MemberState, MirrorInfo, Need, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, MirrorId};
 use serde::{Deserialize, Serialize};
@@ -46,14 +46,10 @@ pub enum SoleCopyCommand {
 }
 
 impl Config {
-    /// The mirrors whose sole copies lie on a node or a disk, and are out of reach. None count
-    /// until the cluster knows the commands for them.
+    /// The mirrors whose sole copies lie on a node or a disk, and are out of reach.
     #[must_use]
     pub fn sole_copies_on(&self, place: Drainee) -> VecSet<MirrorId> {
         let mut mirrors = VecSet::new();
-        if self.level < Level::SECTORS {
-            return mirrors;
-        }
 
         for copy in self.needs(place) {
             let is_sole = self.wanted(&self.mirrors[&copy.mirror]) == 1;
@@ -71,9 +67,7 @@ impl Config {
         let is_stuck = |disk| self.is_out_of_service(disk) && !self.stays(disk);
         let copies = mirror.members.iter();
         let mut in_sync = copies.filter(|copy| copy.state == MemberState::InSync);
-        self.level >= Level::SECTORS
-            && self.wanted(mirror) == 1
-            && in_sync.all(|copy| is_stuck(copy.disk))
+        self.wanted(mirror) == 1 && in_sync.all(|copy| is_stuck(copy.disk))
     }
 
     fn is_out_of_service(&self, disk: DiskId) -> bool {
@@ -82,12 +76,6 @@ impl Config {
 
     /// The caller must discard the configuration after an error.
     pub(super) fn change_sole_copies(&mut self, command: &SoleCopyCommand) -> Result<(), Applied> {
-        if self.level < Level::SECTORS {
-            return Err(refuse(
-                "not all nodes have reported a version that can keep a dead disk's only copies yet",
-            ));
-        }
-
         match *command {
             SoleCopyCommand::Drain(drainee) => {
                 self.last_copies_out_of_service(drainee)?;

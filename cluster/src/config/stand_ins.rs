@@ -10,7 +10,7 @@
 //!
 //! Excludes: how long a copy has been absent (`node`), and the places of stand-ins (`planner`).
 
-use super::{Applied, Config, Level, Member, MirrorInfo, refuse};
+use super::{Applied, Config, Member, MirrorInfo};
 use crate::VecSet;
 use crate::ids::{DiskId, MirrorId};
 use serde::{Deserialize, Serialize};
@@ -121,21 +121,7 @@ impl Config {
         copies.filter(move |copy| !self.stand_ins.contains(mirror, copy.disk))
     }
 
-    /// Switches the healing on in a cluster without data. The owner of an upgraded cluster has not
-    /// planned for the copying. Call this before the level rises.
-    pub(super) fn introduce_healing(&mut self) {
-        if self.level < Level::SECTORS && self.filesystems.is_empty() {
-            self.stand_ins.switch = HealingSwitch::On;
-        }
-    }
-
     pub(super) fn change_stand_ins(&mut self, command: &StandInCommand) -> Result<(), Applied> {
-        if self.level < Level::SECTORS {
-            return Err(refuse(
-                "not all nodes have reported a version that heals by itself yet",
-            ));
-        }
-
         let own = &mut self.stand_ins;
         match command {
             StandInCommand::Switch(true) => own.switch = HealingSwitch::On,

@@ -6,9 +6,9 @@
 //!   the file system wants. Only a stand-in that a writer has reclaimed needs just one other copy.
 //! - No step uses an area that holds a copy, or that is not cleared.
 
-use super::replay::layout::Planned;
+use super::areas::Planned;
 use super::{
-    Applied, Choice, Config, FsInfo, Level, Member, MemberState, MirrorInfo, REGION, Waste, refuse,
+    Applied, Choice, Config, FsInfo, Member, MemberState, MirrorInfo, REGION, Waste, refuse,
 };
 use crate::VecSet;
 use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
@@ -72,7 +72,7 @@ pub enum PlanStep {
         /// The key of the labels that must differ between its copies.
         spread: Option<String>,
     },
-    /// A file system that this plan has begun chooses its classes. It needs [`Level::MACHINES`].
+    /// A file system that this plan has begun chooses its classes.
     Choose(FsId, Choice),
     /// A mirror that this plan has added is meant for structures.
     ForStructures(MirrorId),
@@ -163,8 +163,7 @@ impl Config {
             }
             PlanStep::AddFs { fs, copies, .. } => fs.0 == self.next.fs && *copies > 0,
             PlanStep::Choose(fs, choice) => {
-                self.level >= Level::MACHINES
-                    && self.filesystems.contains_key(fs)
+                self.filesystems.contains_key(fs)
                     && (choice.structures.is_none() || self.limit_of(*fs).is_some())
             }
             PlanStep::ForStructures(mirror) => self

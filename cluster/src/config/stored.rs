@@ -1,26 +1,24 @@
-//! The stored encodings of the configuration: its sections, and its earlier versions. Snapshots
-//! contain them, and so does the copy on each disk.
+//! The stored encodings of the configuration: its sections. Snapshots contain them, and so does
+//! the copy on each disk.
 
-use super::{
-    Config, DiskHealth, DiskInfo, FsInfo, JoinTokenInfo, Level, MirrorInfo, NextIds, NodeInfo,
-    ReplicaRecord, RestoreRecord, StoredScopes,
-};
-use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
+use super::{Config, Level, ReplicaRecord, RestoreRecord, StoredScopes, legacy};
+use crate::ids::FsId;
 use crate::{DecodeError, EncodeError, VecMap};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// The tags of the sections from [`Level::PLANNER`] on. A reader skips those that it does not know.
+pub use legacy::stored::{Config2, encode_2};
+
+/// The tags of the sections. A reader skips those that it does not know.
 const LABELS: u32 = 1;
 const SPREADS: u32 = 2;
 const MOVES: u32 = 3;
-const REVISIONS: u32 = 4;
-const RESERVES: u32 = 5;
-const SNAPSHOTS: u32 = 6;
+pub(super) const REVISIONS: u32 = 4;
+pub(super) const RESERVES: u32 = 5;
+pub(super) const SNAPSHOTS: u32 = 6;
 const RETENTION: u32 = 7;
-const SITES: u32 = 8;
+pub(super) const SITES: u32 = 8;
 const TENANCIES: u32 = 9;
-const ROLLBACKS: u32 = 10;
+pub(super) const ROLLBACKS: u32 = 10;
 const TIMINGS: u32 = 12;
 const BACKGROUND: u32 = 14;
 const REPLICAS: u32 = 16;
@@ -40,34 +38,26 @@ const SHARED_MAPPINGS: u32 = 48;
 const INODE_NUMBERS: u32 = 49;
 
 /// Decodes the next value, and advances `rest`.
-fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
+pub(super) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
     let (value, after) = postcard::take_from_bytes(rest)?;
     *rest = after;
     Ok(value)
 }
 
 impl Config {
-    /// Appends the sections to an encoding that contains this configuration. The first three levels
-    /// each add a part without a tag.
+    /// Appends the sections to an encoding that contains this configuration.
     ///
     /// # Errors
     /// Those of `postcard`.
     pub fn append_sections(&self, mut bytes: Vec<u8>) -> Result<Vec<u8>, EncodeError> {
-        if self.level >= Level::POOL {
-            postcard::to_extend(&(&self.pool, &self.returns), &mut bytes)?;
-        }
-        if self.level >= Level::SHRINKING {
-            postcard::to_extend(&self.drains, &mut bytes)?;
+        let mut tagged = self.tagged_sections()?;
+        self.add_snapshot_sections(&mut tagged)?;
+        if self.level < Level::FLOOR {
+            return legacy::stored::append_sections(self, tagged, bytes);
         }
 
-        if self.level >= Level::SAFEGUARDS {
-            postcard::to_extend(&self.safeguards, &mut bytes)?;
-        }
-        if self.level >= Level::PLANNER {
-            let mut tagged = self.tagged_sections()?;
-            self.add_snapshot_sections(&mut tagged)?;
-            postcard::to_extend(&(self.level, tagged), &mut bytes)?;
-        }
+        let untagged = (&self.pool, &self.returns, &self.drains, &self.safeguards);
+        postcard::to_extend(&(untagged, self.level, tagged), &mut bytes)?;
 
         Ok(bytes)
     }
@@ -77,18 +67,11 @@ impl Config {
             (LABELS, postcard::to_vec(&self.placement.labels)?),
             (SPREADS, postcard::to_vec(&self.placement.spreads)?),
             (MOVES, postcard::to_vec(&self.placement.moves)?),
+            (REVISIONS, postcard::to_vec(&self.revisions)?),
+            (RESERVES, postcard::to_vec(&self.pool.reserves)?),
+            (SNAPSHOTS, postcard::to_vec(&self.snapshots)?),
+            (ROLLBACKS, postcard::to_vec(&self.rollbacks)?),
         ]);
-        if self.level >= Level::REVISIONS {
-            tagged.insert(REVISIONS, postcard::to_vec(&self.revisions)?);
-            tagged.insert(RESERVES, postcard::to_vec(&self.pool.reserves)?);
-        }
-
-        if self.level >= Level::SNAPSHOTS {
-            tagged.insert(SNAPSHOTS, postcard::to_vec(&self.snapshots)?);
-        }
-        if self.level >= Level::MACHINES {
-            tagged.insert(ROLLBACKS, postcard::to_vec(&self.rollbacks)?);
-        }
         if !self.reverts.is_empty() {
             tagged.insert(REVERTS, postcard::to_vec(&self.reverts)?);
         }
@@ -134,10 +117,8 @@ impl Config {
 
     /// Adds the fields that `Snapshots` has gained after its encoding was released.
     fn add_snapshot_sections(&self, tagged: &mut VecMap<u32, Vec<u8>>) -> Result<(), EncodeError> {
-        if self.level >= Level::HOLDS {
-            let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
-            tagged.insert(SITES, postcard::to_vec(&sites)?);
-        }
+        let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
+        tagged.insert(SITES, postcard::to_vec(&sites)?);
 
         let tenancies = self.snapshots.iter().map(|(fs, own)| (fs, &own.tenancies));
         let tenancies = Vec::from_iter(tenancies.filter(|(_, own)| !own.is_empty()));
@@ -200,23 +181,11 @@ impl Config {
     /// Those of `postcard`.
     pub fn read_sections<'a>(&mut self, mut rest: &'a [u8]) -> Result<&'a [u8], DecodeError> {
         let rest = &mut rest;
-        if !rest.is_empty() {
-            (self.pool, self.returns) = next(rest)?;
-            self.level = Level::POOL;
-        }
-
-        if !rest.is_empty() {
-            self.drains = next(rest)?;
-            self.level = Level::SHRINKING;
-        }
-        if !rest.is_empty() {
-            self.safeguards = next(rest)?;
-            self.level = Level::SAFEGUARDS;
-        }
-
+        legacy::stored::read_untagged(self, rest)?;
         if !rest.is_empty() {
             let (level, tagged): (Level, VecMap<u32, Vec<u8>>) = next(rest)?;
-            self.level = level.max(Level::PLANNER);
+            // Only the levels above those of the untagged sections store their number.
+            self.level = level.max(self.level.next());
             for (tag, section) in tagged {
                 self.read_tagged(tag, &section)?;
             }
@@ -299,158 +268,4 @@ impl Config {
         }
         Ok(())
     }
-}
-
-/// Versions 1 and 2 of the replicated state.
-#[derive(Deserialize)]
-pub struct Config2 {
-    cluster: [u8; 16],
-    name: String,
-    epoch: Epoch,
-    nodes: VecMap<NodeId, Node2>,
-    disks: VecMap<DiskId, Disk2>,
-    mirrors: VecMap<MirrorId, MirrorInfo>,
-    filesystems: VecMap<FsId, FsInfo>,
-    tokens: VecMap<[u8; 32], u64>,
-    next: NextIds,
-}
-
-#[derive(Deserialize)]
-struct Node2 {
-    name: String,
-    addr: String,
-    up: bool,
-    incarnation: Incarnation,
-    voter: bool,
-    changed: Epoch,
-    recovered: Epoch,
-}
-
-#[derive(Deserialize)]
-struct Disk2 {
-    node: NodeId,
-    uuid: [u8; 16],
-    blocks: u64,
-    health: DiskHealth,
-}
-
-impl From<Config2> for Config {
-    fn from(old: Config2) -> Config {
-        let Config2 {
-            cluster,
-            name,
-            epoch,
-            nodes,
-            disks,
-            mirrors,
-            filesystems,
-            tokens,
-            next,
-        } = old;
-        let nodes = nodes.into_iter().map(|(id, node)| {
-            let Node2 {
-                name,
-                addr,
-                up,
-                incarnation,
-                voter,
-                changed,
-                recovered,
-            } = node;
-            (
-                id,
-                NodeInfo {
-                    name,
-                    addr,
-                    up,
-                    incarnation,
-                    voter,
-                    changed,
-                    recovered,
-                    ..NodeInfo::default()
-                },
-            )
-        });
-
-        let disks = disks.into_iter().map(|(id, disk)| {
-            let Disk2 {
-                node,
-                uuid,
-                blocks,
-                health,
-            } = disk;
-            (
-                id,
-                DiskInfo {
-                    node,
-                    uuid,
-                    blocks,
-                    health,
-                    ..DiskInfo::default()
-                },
-            )
-        });
-
-        Config {
-            cluster,
-            name,
-            epoch,
-            nodes: nodes.collect(),
-            disks: disks.collect(),
-            mirrors,
-            filesystems,
-            tokens: tokens
-                .into_iter()
-                .map(|(hash, expires_unix)| {
-                    (
-                        hash,
-                        JoinTokenInfo {
-                            expires_unix,
-                            uses: None,
-                        },
-                    )
-                })
-                .collect(),
-            next,
-            ..Config::default()
-        }
-    }
-}
-
-/// Encodes a configuration as version 2 did, without the fields that were added later.
-pub fn encode_2(c: &Config) -> Vec<u8> {
-    let node = |n: &NodeInfo| {
-        (
-            n.name.clone(),
-            n.addr.clone(),
-            n.up,
-            n.incarnation,
-            n.voter,
-            n.changed,
-            n.recovered,
-        )
-    };
-    let nodes: VecMap<_, _> = c.nodes.iter().map(|(id, n)| (id, node(n))).collect();
-    let disks: VecMap<_, _> = c
-        .disks
-        .iter()
-        .map(|(id, d)| (id, (d.node, d.uuid, d.blocks, d.health)))
-        .collect();
-    let tokens: VecMap<_, _> = c
-        .tokens
-        .iter()
-        .map(|(hash, token)| (hash, token.expires_unix))
-        .collect();
-    let old = (
-        c.cluster,
-        &c.name,
-        c.epoch,
-        nodes,
-        disks,
-        &c.mirrors,
-        &c.filesystems,
-        tokens,
-        &c.next,
-    );
-    postcard::to_vec(&old).expect("a configuration is plain data")
 }

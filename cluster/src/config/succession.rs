@@ -5,7 +5,7 @@
 //!
 //! Invariant: no copy changes its state, so a resync sends only what the dead node has missed.
 
-use super::{Applied, Config, Level, NodeInfo, refuse};
+use super::{Applied, Config, NodeInfo, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -34,12 +34,6 @@ impl Config {
         };
         let name = &old.name;
 
-        if self.level < Level::MACHINES {
-            return Err(format!(
-                "a machine can take the place of {name} only after all nodes have been upgraded; \
-                 {adopt}"
-            ));
-        }
         if old.up {
             return Err(format!(
                 "the disk belongs to node {name}, which is up at {}. To take its place, wait \

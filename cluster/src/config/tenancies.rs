@@ -12,7 +12,7 @@
 //! Excludes: the commit that the fence refuses (`fs`), and the unwritten changes that it drops
 //! (`sld`).
 
-use super::{Applied, Config, Level, refuse};
+use super::{Applied, Config, refuse};
 use crate::VecMap;
 use crate::ids::{FsId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -217,12 +217,6 @@ impl Config {
         fs: FsId,
         command: &TenancyCommand,
     ) -> Result<(), Applied> {
-        if self.level < Level::TENANCIES {
-            return Err(refuse(
-                "not all nodes have reported a version with tenancies yet",
-            ));
-        }
-
         self.filesystem(fs)?;
         let mut all = self.snapshots_of(fs).tenancies.clone();
         match command {
@@ -285,6 +279,7 @@ mod tests {
     use super::TenancyCommand::{Expire, Lift, Release, Take};
     use super::TenancyStanding::{Held, Lost, Regained};
     use super::*;
+    use crate::config::Level;
 
     const FS: FsId = FsId(1);
     const PROJECT: u32 = 5;
@@ -311,7 +306,7 @@ mod tests {
             .collect();
 
         Config {
-            level: Level::TENANCIES,
+            level: Level::OWN,
             filesystems: [(FS, info)].into(),
             nodes,
             ..Config::default()

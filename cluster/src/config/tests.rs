@@ -1,19 +1,12 @@
 //! Tests of the configuration: what each command does, and the invariants under random commands.
 
 use super::*;
-use crate::VecMap;
+use crate::planner::{self, NewFs};
 use crate::prng::Prng;
 
 const REGION: u32 = crate::ids::REGION_BLOCKS;
 
 fn cluster(nodes: u32, regions: u32) -> Config {
-    let mut config = first_level_cluster(nodes, regions);
-    crate::testing::raise_to(&mut config, Level::OWN);
-    config
-}
-
-/// The logs of old clusters begin at this level, and each start replays them.
-fn first_level_cluster(nodes: u32, regions: u32) -> Config {
     let mut config = Config::default();
     ok(
         &mut config,
@@ -22,6 +15,7 @@ fn first_level_cluster(nodes: u32, regions: u32) -> Config {
             name: "test".into(),
         },
     );
+    config.raise_to(Level::OWN);
 
     for n in 1..=nodes {
         let joined = config.apply(&Command::NodeJoin {
@@ -94,19 +88,35 @@ fn settle(config: &mut Config) {
     );
 }
 
-fn create(config: &mut Config, name: &str, copies: u8, blocks: Option<u64>) -> FsId {
-    match config.apply(&Command::FsCreate {
+fn creation(
+    config: &Config,
+    name: &str,
+    copies: u8,
+    blocks: Option<u64>,
+) -> Result<Command, String> {
+    let new = NewFs {
         name: name.into(),
         uuid: [9; 16],
         copies,
-        blocks,
-    }) {
-        Applied::Fs(id) => {
-            config.check_invariants();
-            id
-        }
-        other => panic!("{other:?}"),
+        sizing: Sizing::Reserved(blocks),
+        spread: None,
+        choice: Choice::default(),
+    };
+    planner::creation(config, &new)
+}
+
+/// Adds a file system within the present epoch.
+fn create(config: &mut Config, name: &str, copies: u8, blocks: Option<u64>) -> FsId {
+    let fs = FsId(config.next.fs);
+    let Ok(Command::Pool(PoolCommand::Steps(_, steps))) = creation(config, name, copies, blocks)
+    else {
+        panic!("{name} does not fit");
+    };
+    for step in &steps {
+        config.take_step(step);
     }
+    config.check_invariants();
+    fs
 }
 
 fn states(config: &Config, mirror: u32) -> Vec<(u32, MemberState)> {
@@ -224,198 +234,12 @@ fn member_changes_begin_epochs() {
 }
 
 #[test]
-fn two_copies_balance_across_three_nodes() {
-    let mut config = cluster(3, 80);
-    let fs = create(&mut config, "home", 2, None);
-    let info = &config.filesystems[&fs];
-    assert!(
-        (6..=12).contains(&info.mirrors.len()),
-        "{} mirrors",
-        info.mirrors.len()
-    );
-    assert_eq!(info.mirrors[0], MirrorId(1));
-
-    let mut pairs: VecMap<Vec<u32>, usize> = VecMap::new();
-    let mut first: VecMap<DiskId, usize> = VecMap::new();
-    let mut used = 0;
-    for id in &info.mirrors {
-        let mirror = &config.mirrors[id];
-        let mut nodes: Vec<u32> = mirror
-            .members
-            .iter()
-            .map(|m| config.node_of(m.disk).unwrap().0)
-            .collect();
-        nodes.sort_unstable();
-        *pairs.entry(nodes).or_default() += 1;
-        *first.entry(mirror.members[0].disk).or_default() += 1;
-        used += mirror.blocks / REGION;
-    }
-
-    assert_eq!(used, 120, "all space is used");
-    assert_eq!(pairs.len(), 3);
-    assert!(
-        pairs.values().max().unwrap() - pairs.values().min().unwrap() <= 1,
-        "{pairs:?}"
-    );
-    assert!(
-        first.values().max().unwrap() - first.values().min().unwrap() <= 1,
-        "{first:?}"
-    );
-}
-
-#[test]
-fn mirrors_fit_small_and_uneven_disks() {
-    let mut config = cluster(3, 1);
-    create(&mut config, "tiny", 2, None);
-    assert_eq!(config.mirrors.len(), 1);
-    let why = refused(
-        &mut config,
-        Command::FsCreate {
-            name: "more".into(),
-            uuid: [1; 16],
-            copies: 2,
-            blocks: None,
-        },
-    );
-
-    assert!(why.contains("too little"), "{why}");
-
-    let mut config = cluster(2, 10);
-    let big = Command::DiskAdd {
-        node: NodeId(1),
-        uuid: [77; 16],
-        blocks: u64::from(300 * REGION),
-    };
-    config.apply(&big);
-    create(&mut config, "two", 2, None);
-
-    let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
-    assert_eq!(space, 10, "no more than the smaller node has");
-
-    let mut config = cluster(4, 100);
-    create(&mut config, "a", 3, Some(20 * u64::from(REGION)));
-    let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
-    assert!((20..=26).contains(&space), "{space}");
-
-    create(&mut config, "b", 1, None);
-    refused(
-        &mut config,
-        Command::FsCreate {
-            name: "a".into(),
-            uuid: [1; 16],
-            copies: 1,
-            blocks: None,
-        },
-    );
-
-    refused(
-        &mut config,
-        Command::FsCreate {
-            name: "c".into(),
-            uuid: [1; 16],
-            copies: 0,
-            blocks: None,
-        },
-    );
-
-    let why = refused(
-        &mut config,
-        Command::FsCreate {
-            name: "c".into(),
-            uuid: [1; 16],
-            copies: 5,
-            blocks: None,
-        },
-    );
-    assert!(why.contains("5 nodes"), "{why}");
-}
-
-#[test]
 fn impossible_sizes_are_refused() {
     let mut config = cluster(3, 8);
     let blocks = Some(13 * u64::from(REGION));
-    let why = refused(
-        &mut config,
-        Command::FsCreate {
-            name: "c".into(),
-            uuid: [1; 16],
-            copies: 2,
-            blocks,
-        },
-    );
-    assert!(
-        why.contains("832 MiB requested, 768 MiB available"),
-        "{why}"
-    );
+    let why = creation(&config, "c", 2, blocks).unwrap_err();
+    assert!(why.contains("768 MiB"), "{why}");
     create(&mut config, "c", 2, Some(12 * u64::from(REGION)));
-}
-
-#[test]
-fn file_systems_grow_into_free_space() {
-    let mut config = cluster(3, 24);
-    let fs = create(&mut config, "a", 2, None);
-    let mirrors = config.filesystems[&fs].mirrors.len() as u32;
-    let grow = |blocks| Command::FsGrow {
-        fs,
-        mirrors,
-        blocks,
-    };
-
-    assert!(
-        refused(&mut config, grow(None)).contains("there is no file system"),
-        "its mkfs has not finished"
-    );
-
-    ok(&mut config, Command::FsFormatted { fs });
-    assert!(refused(&mut config, grow(None)).contains("too little free space"));
-    let size = |config: &Config| {
-        config
-            .mirrors
-            .values()
-            .map(|m| u64::from(m.blocks / REGION))
-            .sum::<u64>()
-    };
-    let before = (size(&config), config.filesystems[&fs].mirrors.clone());
-
-    for n in [1, 2] {
-        config.apply(&Command::DiskAdd {
-            node: NodeId(n),
-            uuid: [n as u8 + 10; 16],
-            blocks: u64::from(16 * REGION),
-        });
-        if n == 1 {
-            assert!(
-                refused(&mut config, grow(None)).contains("too little free space"),
-                "both copies would be on one node"
-            );
-        }
-    }
-
-    ok(&mut config, grow(Some(u64::from(4 * REGION))));
-    assert!(
-        (before.0 + 4..before.0 + 8).contains(&size(&config)),
-        "{}",
-        size(&config)
-    );
-
-    let once = config.clone();
-    ok(&mut config, grow(None));
-    assert_eq!(config, once, "a duplicate command does nothing");
-    let mirrors = config.filesystems[&fs].mirrors.len() as u32;
-    ok(
-        &mut config,
-        Command::FsGrow {
-            fs,
-            mirrors,
-            blocks: None,
-        },
-    );
-
-    assert_eq!(size(&config), before.0 + 16);
-    assert!(
-        config.filesystems[&fs].mirrors.starts_with(&before.1),
-        "the first mirror has the superblock"
-    );
 }
 
 #[test]
@@ -823,6 +647,7 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
     let life = Incarnation((known + rng.below(3)).saturating_sub(1));
     let disk = DiskId(rng.below(9) as u32);
     let epoch = Epoch(config.epoch.0.saturating_sub(rng.below(3)));
+    let idle = Command::Recovered { epoch };
     match rng.below(20) {
         0 => Command::NodeJoin {
             name: format!("n{}", rng.below(6)),
@@ -873,27 +698,16 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
         },
         11 if rng.one_in(2) => {
             let blocks = rng.one_in(2).then(|| rng.below(20) * u64::from(REGION));
-            Command::FsCreate {
-                name: format!("f{}", rng.below(4)),
-                uuid: [1; 16],
-                copies: rng.below(4) as u8,
-                blocks,
-            }
+            let name = format!("f{}", rng.below(4));
+            creation(config, &name, rng.below(4) as u8, blocks).unwrap_or(idle)
         }
         11 if rng.one_in(3) => Command::FsFormatted {
             fs: FsId(rng.below(6) as u32),
         },
         11 => {
             let fs = FsId(rng.below(6) as u32);
-            let mirrors = config
-                .filesystems
-                .get(&fs)
-                .map_or(0, |info| info.mirrors.len() as u32);
-            Command::FsGrow {
-                fs,
-                mirrors,
-                blocks: Some(rng.below(6) * u64::from(REGION)),
-            }
+            let blocks = Some(rng.below(6) * u64::from(REGION));
+            planner::enlargement(config, fs, blocks).unwrap_or(idle)
         }
         12 | 13 => Command::Recovered { epoch },
         14 if rng.one_in(3) => Command::NodeRemove {
@@ -909,7 +723,7 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
             leave: rng.one_in(2),
         },
         15 if rng.one_in(3) => Command::DiskAdopt { disk, node },
-        15 => Command::HealNeediestFirst,
+        15 => planner::next_change(config).unwrap_or(idle),
         16 if rng.one_in(10) => Command::FsDelete {
             fs: FsId(rng.below(6) as u32),
         },
@@ -922,10 +736,7 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
             let area = areas
                 .get(rng.below(areas.len().max(1) as u64) as usize)
                 .copied();
-            area.map_or(Command::Heal, |(disk, area)| Command::AreaCleared {
-                disk,
-                area,
-            })
+            area.map_or(idle, |(disk, area)| Command::AreaCleared { disk, area })
         }
         _ => {
             let all: Vec<(MirrorId, DiskId)> = config
@@ -953,17 +764,10 @@ fn invariants_hold_under_random_commands() {
     let mut moved = 0;
     for seed in 0..300 {
         let mut rng = Prng::new(seed);
-        // Half of the runs are replays of old logs.
-        let mut config = first_level_cluster(rng.below(5) as u32, 12);
-        if seed >= 150 {
-            crate::testing::raise_to(&mut config, Level::OWN);
+        let mut config = cluster(rng.below(5) as u32, 12);
+        if let Ok(command) = creation(&config, "f9", 2, Some(1 << 17)) {
+            config.apply(&command);
         }
-        config.apply(&Command::FsCreate {
-            name: "f9".into(),
-            uuid: [2; 16],
-            copies: 2,
-            blocks: Some(1 << 17),
-        });
 
         for _ in 0..300 {
             let command = random(&mut rng, &config);
@@ -984,10 +788,11 @@ fn invariants_hold_under_random_commands() {
             let steps = config.epoch.0 - before.epoch.0;
             assert!(steps <= 1);
 
-            let joined = matches!(command, Command::NodeJoin { .. } | Command::FsCreate { .. });
+            let has_grown = config.revisions.count > before.revisions.count;
+            let joined = matches!(command, Command::NodeJoin { .. });
             let left = before.disks.len().saturating_sub(config.disks.len());
             moved += usize::from(left > 0 && !matches!(command, Command::NodeRemove { .. }));
-            if steps == 0 && !joined {
+            if steps == 0 && !joined && !has_grown {
                 assert_eq!(
                     (sets(&before), lives(&before)),
                     (sets(&config), lives(&config)),
@@ -1147,13 +952,7 @@ fn disks_above_16_tib_are_filled() {
             blocks
         );
 
-        config.apply(&Command::FsCreate {
-            name: "large".into(),
-            uuid: [1; 16],
-            copies: 2,
-            blocks: None,
-        });
-        config.check_invariants();
+        create(&mut config, "large", 2, None);
         assert!(
             config
                 .mirrors
@@ -1177,10 +976,7 @@ fn disks_grow_and_never_shrink() {
             is_clear,
         })
     };
-    config.level = Level::TENANCIES;
-    assert!(matches!(config.apply(&grow(20, true)), Applied::Refused(_)));
 
-    config.level = Level::MACHINES;
     let epoch = config.epoch;
     ok(&mut config, grow(20, true));
     ok(&mut config, grow(19, false));

@@ -10,7 +10,7 @@
 //!
 //! Excludes: when the last long lease has ended (`consensus`).
 
-use super::{Applied, Config, Level, refuse};
+use super::{Applied, Config, refuse};
 use crate::Timing;
 use crate::ids::Epoch;
 use serde::{Deserialize, Serialize};
@@ -118,11 +118,6 @@ impl Config {
     }
 
     fn set_timing(&mut self, from: Timing, to: Timing) -> Result<(), Applied> {
-        if self.level < Level::MACHINES {
-            return Err(refuse(
-                "not all nodes have reported a version that can change the timings yet",
-            ));
-        }
         if let Some(down) = self.nodes.values().find(|node| !node.up) {
             return Err(refuse(format!(
                 "the timings can change only while all nodes are up; start or remove {} first",
@@ -166,7 +161,6 @@ mod tests {
         let long = Timing::patient();
         let short = Timing::quick();
         let mut config = test_config(3, 2, 1024);
-        config.level = Level::MACHINES;
         config.set_timing(short, long).unwrap();
         assert_eq!(config.timeouts(short), Timeouts::of(long));
 

@@ -29,12 +29,11 @@ pub(super) fn finish_work(config: &mut Config) {
         epoch: config.epoch,
     });
 
-    // The old balancing never ends while a disk that is away has waste.
     let serving: Vec<DiskId> = config
         .disks
         .keys()
         .copied()
-        .filter(|disk| config.serves(*disk) || !config.is_planned())
+        .filter(|disk| config.serves(*disk))
         .collect();
     for disk in &serving {
         if let Some(info) = config.disks.get_mut(disk) {
@@ -44,7 +43,6 @@ pub(super) fn finish_work(config: &mut Config) {
 }
 
 fn run_ahead(mut config: Config, next: fn(&Config) -> Option<Command>) -> Config {
-    // The old balancing may never end.
     for _ in 0..ROUNDS_PER_MIRROR * (config.mirrors.len() + 1) {
         finish_work(&mut config);
         if next(&config).is_none_or(|command| matches!(config.apply(&command), Applied::Refused(_)))

@@ -12,8 +12,8 @@
 use super::draft::{CopyPlace, Draft, regions_of};
 use super::space::{DomainSpace, Space, power_below};
 use crate::config::{
-    AREA_REGIONS_MAX, Applied, Choice, Command, Config, Part, PlanStep, PoolCommand, Purpose,
-    REGION, Sizing, check_name,
+    AREA_REGIONS_MAX, Applied, Choice, Command, Config, Part, PlanStep, Purpose, REGION, Sizing,
+    check_name,
 };
 use crate::ids::{FsId, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
@@ -42,7 +42,7 @@ const STRUCTURES_LIMIT_PARTS: u64 = 32;
 
 /// The top byte of an inode's number names its snapshot, so a mirror's number has 24 bits.
 const MIRROR_NUMBERS: u32 = 1 << 24;
-/// The most numbers that one command takes. The old planners choose theirs inside the log.
+/// The most numbers that one command takes.
 const NUMBERS_MARGIN: u32 = 1 << 20;
 
 /// The regions that each pair of nodes has in common mirrors.
@@ -84,9 +84,6 @@ impl Config {
     /// The number of mirrors by which a part of this many blocks grows, and the number of regions
     /// in each. All disks of its class share the work, and a small part doubles.
     pub(super) fn extension(&self, part: Part, blocks: u64) -> (u64, u64) {
-        if !self.is_planned() {
-            return self.old_extension(blocks);
-        }
         let (disks, average) = self.average_disk_in(self.class_for(part));
         let regions = (blocks / REGION / disks).clamp(average / PARTS_MAX, average / PARTS_MIN);
         // Two regions would be too large a part of a tiny disk.
@@ -140,14 +137,7 @@ impl Config {
 /// file system stands for its data.
 pub fn growth(config: &Config, part: impl Into<Part>) -> Option<Command> {
     let part = config.existing(part.into());
-    let fs = part.fs;
     config.require_mirror_numbers().ok()?;
-    if !config.is_planned() {
-        return Some(Command::Pool(PoolCommand::Extend(
-            fs,
-            config.filesystems.get(&fs)?.mirrors.len() as u32,
-        )));
-    }
 
     // `df` counts the space of stand-ins. So growth must not use up the partners of their disks,
     // if it can reclaim one there.
@@ -180,23 +170,6 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
         choice,
     } = new.clone();
     config.require_mirror_numbers()?;
-
-    if !config.is_planned() {
-        return Ok(match sizing {
-            Sizing::Pooled(limit) => Command::Pool(PoolCommand::Create {
-                name,
-                uuid,
-                copies,
-                limit,
-            }),
-            Sizing::Reserved(blocks) => Command::FsCreate {
-                name,
-                uuid,
-                copies,
-                blocks,
-            },
-        });
-    }
 
     if let Err(Applied::Refused(why)) = config.check_fs_name(&name) {
         return Err(why);
@@ -262,14 +235,6 @@ pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Com
         .filter(|info| info.formatted)
         .ok_or_else(|| format!("there is no file system {fs}"))?;
     config.require_mirror_numbers()?;
-
-    if !config.is_planned() {
-        return Ok(Command::FsGrow {
-            fs,
-            mirrors: info.mirrors.len() as u32,
-            blocks,
-        });
-    }
 
     let mut draft = Draft::after_repairs(config);
     draft.require_domains(fs)?;

@@ -21,10 +21,7 @@
 //! - Each move heals, makes space for a heal, adds a domain, returns a copy to its class, or
 //!   narrows a gap. So an idle cluster stops changing.
 //!
-//! Excludes: the safety of each step (`config::steps`), and the planners of clusters below
-//! [`Level::PLANNER`] (`config::replay`).
-//!
-//! [`Level::PLANNER`]: crate::config::Level::PLANNER
+//! Excludes: the safety of each step (`config::steps`).
 
 mod absent;
 mod balance;
@@ -48,17 +45,12 @@ pub use grow::{NewFs, creation, enlargement, growth};
 pub use reclaim::{reclaim, reclaim_ahead, reclaim_on};
 pub use stand_ins::{HealingObstacle, StandInPlan, Storage, stand_ins};
 
-use crate::config::{Command, Config, PoolCommand};
+use crate::config::{Command, Config};
 use draft::Draft;
 
 /// The next change of the copies; `None` if all is as good as it can get for now.
 pub fn next_change(config: &Config) -> Option<Command> {
     next_repair(config).or_else(|| {
-        if !config.is_planned() {
-            return config
-                .can_balance()
-                .then_some(Command::Pool(PoolCommand::Balance));
-        }
         let mut draft = Draft::of(config);
         draft.balance();
         draft.command()
@@ -74,9 +66,6 @@ pub fn repair_without_drops(config: &Config) -> Option<Command> {
 
 /// Like [`next_change`], without the balancing.
 fn next_repair(config: &Config) -> Option<Command> {
-    if !config.is_planned() {
-        return config.can_heal().then_some(Command::HealNeediestFirst);
-    }
     let mut draft = Draft::of(config);
     draft.repair();
     draft.command()

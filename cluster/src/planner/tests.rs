@@ -1,6 +1,8 @@
 use super::*;
 use crate::VecSet;
-use crate::config::{Applied, Choice, Drainee, Level, MemberState, PlanStep, REGION, Sizing};
+use crate::config::{
+    Applied, Choice, Drainee, Level, MemberState, PlanStep, PoolCommand, REGION, Sizing,
+};
 use crate::ids::{DiskId, FsId, Incarnation, MirrorId, NodeId};
 use crate::testing::Rng;
 
@@ -91,7 +93,11 @@ fn join(config: &mut Config, regions: u64) {
     up(config, node);
 }
 
-fn cluster(disks: &[u64], level: Level) -> Config {
+fn cluster(disks: &[u64]) -> Config {
+    cluster_at(Level::OWN, disks)
+}
+
+fn cluster_at(level: Level, disks: &[u64]) -> Config {
     let mut config = Config::default();
     run(
         &mut config,
@@ -104,14 +110,8 @@ fn cluster(disks: &[u64], level: Level) -> Config {
         join(&mut config, *regions);
     }
 
-    raise(&mut config, level);
+    config.raise_to(level);
     config
-}
-
-fn raise(config: &mut Config, level: Level) {
-    while config.level < level {
-        assert!(run(config, config.raise()));
-    }
 }
 
 fn create(config: &mut Config, sizing: Sizing, spread: Option<&str>) -> Result<FsId, String> {
@@ -130,13 +130,13 @@ fn create(config: &mut Config, sizing: Sizing, spread: Option<&str>) -> Result<F
 }
 
 fn pooled(disks: &[u64]) -> Config {
-    let mut config = cluster(disks, Level::OWN);
+    let mut config = cluster(disks);
     create(&mut config, Sizing::Pooled(None), None).unwrap();
     config
 }
 
 fn racks(racks: &str, regions: u64) -> Config {
-    let mut config = cluster(&vec![regions; racks.len()], Level::OWN);
+    let mut config = cluster(&vec![regions; racks.len()]);
     for (node, rack) in (1..).zip(racks.chars()) {
         assert!(pool(
             &mut config,
@@ -196,7 +196,7 @@ fn few_file_systems_get_wide_mirrors() {
 #[test]
 fn wide_mirrors_cost_no_file_system() {
     for (nodes, disk) in [(2, 65), (3, 64), (3, 129), (3, 250), (5, 128)] {
-        let mut config = cluster(&vec![disk; nodes], Level::OWN);
+        let mut config = cluster(&vec![disk; nodes]);
         for _ in 0..disk.div_ceil(4) {
             create(&mut config, Sizing::Pooled(None), None).unwrap();
         }
@@ -205,31 +205,29 @@ fn wide_mirrors_cost_no_file_system() {
 
 #[test]
 fn growth_and_trims_begin_no_epoch() {
-    for (level, epochs) in [(Level::PLANNER, 2), (Level::REVISIONS, 0)] {
-        let mut config = cluster(&[64; 3], level);
-        create(&mut config, Sizing::Pooled(None), None).unwrap();
-        let before = config.clone();
-        let growth = growth(&config, FS).unwrap();
-        assert!(
-            run(&mut config, growth.clone()) && !run(&mut config, growth),
-            "a plan counts once"
-        );
+    let mut config = cluster(&[64; 3]);
+    create(&mut config, Sizing::Pooled(None), None).unwrap();
+    let before = config.clone();
+    let growth = growth(&config, FS).unwrap();
+    assert!(
+        run(&mut config, growth.clone()) && !run(&mut config, growth),
+        "a plan counts once"
+    );
 
-        trim(&mut config);
-        assert_eq!(
-            (
-                config.mirrors.len(),
-                config.revision().0 - before.revision().0
-            ),
-            (1, 2)
-        );
-        assert_eq!(config.epoch.0 - before.epoch.0, epochs);
-    }
+    trim(&mut config);
+    assert_eq!(
+        (
+            config.mirrors.len(),
+            config.revision().0 - before.revision().0
+        ),
+        (1, 2)
+    );
+    assert_eq!(config.epoch, before.epoch);
 }
 
 #[test]
 fn one_node_hears_of_one_copy() {
-    let refusal = create(&mut cluster(&[64], Level::OWN), Sizing::Pooled(None), None).unwrap_err();
+    let refusal = create(&mut cluster(&[64]), Sizing::Pooled(None), None).unwrap_err();
     assert!(
         refusal.contains("join") && refusal.ends_with("--copies 1"),
         "{refusal}"
@@ -238,7 +236,7 @@ fn one_node_hears_of_one_copy() {
 
 #[test]
 fn trims_leave_the_reserve() {
-    let mut config = cluster(&[64; 3], Level::OWN);
+    let mut config = cluster(&[64; 3]);
     create(&mut config, Sizing::Reserved(Some(40 * REGION)), None).unwrap();
     trim(&mut config);
     assert_eq!(config.size_of(FS) / REGION, 40);
@@ -294,7 +292,7 @@ fn new_mirrors_have_two_regions() {
             .values()
             .all(|mirror| u64::from(mirror.blocks) == 2 * REGION)
     );
-    let mut config = cluster(&[32; 3], Level::OWN);
+    let mut config = cluster(&[32; 3]);
     create(&mut config, Sizing::Pooled(Some(1)), None).unwrap();
     assert_eq!(fill(&mut config), 1, "the limit allows no more");
 }
@@ -302,7 +300,7 @@ fn new_mirrors_have_two_regions() {
 #[test]
 fn reservations_are_exact() {
     for regions in [1, 7, 1000, 1499] {
-        let mut config = cluster(&[1000; 3], Level::OWN);
+        let mut config = cluster(&[1000; 3]);
         create(&mut config, Sizing::Reserved(Some(regions * REGION)), None).unwrap();
         assert_eq!(config.size_of(FS), regions * REGION);
         let rest = enlargement(&config, FS, None).unwrap();
@@ -310,7 +308,7 @@ fn reservations_are_exact() {
     }
 
     let refusal = create(
-        &mut cluster(&[16; 2], Level::OWN),
+        &mut cluster(&[16; 2]),
         Sizing::Reserved(Some(17 * REGION)),
         None,
     )
@@ -323,7 +321,7 @@ fn reservations_are_exact() {
 
 #[test]
 fn a_full_pool_names_the_remedy() {
-    let mut config = cluster(&[16; 2], Level::OWN);
+    let mut config = cluster(&[16; 2]);
     create(&mut config, Sizing::Reserved(Some(16 * REGION)), None).unwrap();
 
     let refusal = enlargement(&config, FS, None).unwrap_err();
@@ -357,7 +355,7 @@ fn promises_hold_while_nodes_are_down() {
 fn a_fragmented_pool_drains_and_heals() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
-        let mut config = cluster(&[LARGE; 3], Level::OWN);
+        let mut config = cluster(&[LARGE; 3]);
         let all: Vec<FsId> = (0..4)
             .map(|_| create(&mut config, Sizing::Pooled(None), None).unwrap())
             .collect();
@@ -681,6 +679,10 @@ fn disturb(config: &mut Config, rng: &mut Rng) {
         0 if config.next.node < 7 => join(config, rng.range(10..90)),
         1 => down(config, node),
         2..=6 => up(config, node),
+        7 | 8 if config.level < Level::FLOOR => {
+            let mirrors = config.filesystems[&FS].mirrors.len() as u32;
+            pool(config, PoolCommand::Extend(FS, mirrors));
+        }
         7 | 8 => drop(grow(config, FS)),
         9 => drop(pool(config, PoolCommand::SetCopies(FS, rng.below(4) as u8))),
         10 => drop(run(
@@ -732,23 +734,52 @@ fn disturb(config: &mut Config, rng: &mut Rng) {
     }
 }
 
-/// Half of the clusters begin with the old planners, and so with mirrors of any size. A third
-/// have classes. All make stand-ins for absent copies now and then.
+/// A cluster of version 0.2.0, whose commands choose the places themselves.
+fn old_pooled(disks: &[u64]) -> Config {
+    let mut config = cluster_at(Level::old(2), disks);
+    let create = PoolCommand::Create {
+        name: FS.to_string(),
+        uuid: [2; 16],
+        copies: 2,
+        limit: None,
+    };
+    assert!(pool(&mut config, create));
+    run(&mut config, Command::FsFormatted { fs: FS });
+    config
+}
+
+/// What the leader of any level proposes next.
+fn change_of_leader(config: &Config) -> Option<Command> {
+    if config.level >= Level::FLOOR {
+        return next_change(config);
+    }
+    let old = [
+        Command::HealNeediestFirst,
+        Command::Pool(PoolCommand::Balance),
+    ];
+    old.into_iter().find(|command| {
+        let mut after = config.clone();
+        after.apply(command);
+        after.epoch != config.epoch
+    })
+}
+
+/// Half of the clusters are upgraded from the old planners, and so have mirrors of any size. A
+/// third have classes. All make stand-ins for absent copies now and then.
 #[test]
 fn plans_are_safe_and_end() {
     for seed in 0..std::env::var("PULSAR_SEEDS").map_or(300, |seeds| seeds.parse().unwrap()) {
         let mut rng = Rng::new(seed);
-        let level = if seed % 2 == 0 {
-            Level::OWN
+        let disks = [60, 90, 50];
+        let mut config = if seed % 2 == 0 {
+            pooled(&disks)
         } else {
-            Level::SHRINKING
+            old_pooled(&disks)
         };
-        let mut config = cluster(&[60, 90, 50], level);
-        create(&mut config, Sizing::Pooled(None), None).unwrap();
 
         for round in 0..200 {
             if round == 60 {
-                raise(&mut config, Level::OWN);
+                config.raise_to(Level::OWN);
             }
             disturb(&mut config, &mut rng);
             if seed % 3 == 2 && config.level == Level::OWN {
@@ -757,7 +788,7 @@ fn plans_are_safe_and_end() {
             if config.level == Level::OWN {
                 stand_ins::disturb_healing(&mut config, &mut rng);
             }
-            if let Some(change) = next_change(&config).filter(|_| rng.percent(70)) {
+            if let Some(change) = change_of_leader(&config).filter(|_| rng.percent(70)) {
                 stand_ins::change(&mut config, &change, seed);
             }
         }
@@ -796,7 +827,7 @@ fn plans_are_safe_and_end() {
                 .iter()
                 .filter(|copy| copy.state == MemberState::InSync && config.stays(copy.disk));
             assert!(
-                config.is_planned() && current.count() <= config.wanted(mirror) + 1,
+                current.count() <= config.wanted(mirror) + 1,
                 "seed {seed}: {mirror:?}"
             );
         }
@@ -806,19 +837,17 @@ fn plans_are_safe_and_end() {
 /// From 2^24 on, the inodes of a mirror would look like those of a snapshot.
 #[test]
 fn mirror_numbers_stay_below_the_slots() {
-    for level in [Level::POOL, Level::OWN] {
-        let mut config = cluster(&[LARGE; 3], level);
-        create(&mut config, Sizing::Pooled(None), None).unwrap();
-        let reserved = create(&mut config, Sizing::Reserved(Some(REGION)), None).unwrap();
-        config.next.mirror = (1 << 24) - 1;
-        assert!(!grow(&mut config, FS));
-        assert_eq!(config.space_for(FS), 0, "`df` must promise nothing");
-        for refusal in [
-            create(&mut config, Sizing::Pooled(None), None).err(),
-            enlargement(&config, reserved, None).err(),
-        ] {
-            assert!(refusal.is_some_and(|why| why.contains("numbers")));
-        }
+    let mut config = cluster(&[LARGE; 3]);
+    create(&mut config, Sizing::Pooled(None), None).unwrap();
+    let reserved = create(&mut config, Sizing::Reserved(Some(REGION)), None).unwrap();
+    config.next.mirror = (1 << 24) - 1;
+    assert!(!grow(&mut config, FS));
+    assert_eq!(config.space_for(FS), 0, "`df` must promise nothing");
+    for refusal in [
+        create(&mut config, Sizing::Pooled(None), None).err(),
+        enlargement(&config, reserved, None).err(),
+    ] {
+        assert!(refusal.is_some_and(|why| why.contains("numbers")));
     }
 }
 

@@ -82,13 +82,6 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
     config
 }
 
-/// Raises the feature level step by step, as the daemons do.
-pub fn raise_to(config: &mut Config, level: Level) {
-    while config.level < level {
-        assert_eq!(config.apply(&config.raise()), Applied::Ok);
-    }
-}
-
 /// A scripted cluster, which replaces membership in tests of the layers above it. The test decides
 /// which nodes are up. All nodes share the configuration at once, without Raft. Clones are the same
 /// group.

@@ -21,7 +21,7 @@ pub mod fuzz;
 mod group;
 mod net;
 
-pub use group::{FixedCluster, FixedGroup, raise_to, test_config};
+pub use group::{FixedCluster, FixedGroup, test_config};
 pub use net::{Count, NetOptions, SimEndpoint, SimNet};
 
 /// Counts messages and disk operations below all layers, and stops them after a given number. So a

@@ -5,6 +5,8 @@ use crate::history::History;
 use cluster::config::stored::Config2;
 use cluster::config::{Config, Level};
 
+const FIRST_WITH_HISTORY: Level = Level::old(12);
+
 impl Machine {
     /// Decodes a state of version 1 or 2.
     pub(crate) fn decode_2(bytes: &[u8]) -> Result<Machine, cluster::DecodeError> {
@@ -20,5 +22,5 @@ impl Machine {
 /// Whether the entry that has led to this configuration belongs to the history. All nodes must
 /// begin its chain with the same entry, whichever release has applied that one.
 pub(super) fn has_history(config: &Config) -> bool {
-    config.level >= Level::MACHINES
+    config.level >= FIRST_WITH_HISTORY
 }

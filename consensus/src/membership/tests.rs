@@ -41,7 +41,7 @@ fn config(nodes: u32) -> Config {
     config.apply(&Command::Recovered {
         epoch: config.epoch,
     });
-    cluster::testing::raise_to(&mut config, cluster::config::Level::OWN);
+    config.raise_to(cluster::config::Level::OWN);
     config
 }
 
@@ -674,7 +674,7 @@ fn the_check_refuses_timings_that_overflow() {
 fn nothing_begins_an_epoch_below_the_floor() {
     let mut leader = Leader::new(3, true);
     let at_floor = Arc::new(leader.config.clone());
-    leader.config.level = Level::FIRST;
+    leader.config.level = Level::default();
     leader.step(0, Input::Config(Arc::new(leader.config.clone())));
     leader.step(0, Input::Incarnation(Incarnation(2)));
 

@@ -5,12 +5,8 @@ use raft::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeV2};
 
 /// The levels that have a feature bit in a snapshot, from the lowest bit up. The sections name each
 /// higher level.
-pub(super) const LEVELS_WITH_BITS: [Level; 4] = [
-    Level::POOL,
-    Level::SHRINKING,
-    Level::SAFEGUARDS,
-    Level::PLANNER,
-];
+pub(super) const LEVELS_WITH_BITS: [Level; 4] =
+    [Level::old(1), Level::old(2), Level::old(3), Level::old(4)];
 
 /// The feature bits of a level.
 pub(super) fn bits_of(level: Level) -> u64 {

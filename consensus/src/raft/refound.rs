@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn survivors_skip_even_the_first_snapshot() {
         let config = Config {
-            level: Level::FIRST,
+            level: Level::default(),
             ..test_config(3, 2, 1 << 14)
         };
         let batch = refound(&with_config(&Saved::default(), config).unwrap(), NodeId(1)).unwrap();

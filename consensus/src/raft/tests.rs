@@ -30,7 +30,7 @@ const TIMING: RaftTiming = RaftTiming {
 
 fn first_config() -> Config {
     let mut config = config_at_first_level();
-    cluster::testing::raise_to(&mut config, cluster::config::Level::OWN);
+    config.raise_to(cluster::config::Level::OWN);
     config
 }
 

@@ -75,7 +75,7 @@ async fn successor(level: Level) -> Outcome<PathBuf> {
     let program = program().context(|| "cannot find this program".into())?;
 
     // A daemon that still waits for an older cluster's rise has served nothing at the lower level.
-    let level = serde_json::json!(level.max(Level::SECTORS));
+    let level = serde_json::json!(level.max(Level::FLOOR));
     let trial = tokio::process::Command::new(&program)
         .arg0("pulsard")
         .arg(format!("--can-inherit={VERSION}"))

@@ -238,7 +238,8 @@ impl<'a> Old<'a> {
     }
 
     /// `overwritten` has the records of the snapshot's blocks that have other contents now, in the
-    /// order of the file. Only the same inode `points_back` at them, because blocks keep their owner.
+    /// order of the file. Only the same inode `points_back` at them, because blocks keep their
+    /// owner.
     fn compare(&self, live: &[Run], overwritten: &[Record], points_back: bool) -> Steps {
         let mut steps = Steps::default();
         let end = self.inode.size.div_ceil(BS);

@@ -137,7 +137,7 @@ async fn reused_blocks_keep_no_foreign_contents() {
 #[tokio::test(start_paused = true)]
 async fn holes_never_erase_a_returning_copy() {
     let mut world = World::new(3, 3, 2).await;
-    world.group.change(|config| config.level = Level::REVERTS);
+    world.group.change(|config| config.level = Level::old(13));
     let writes = group((0..100).map(|index| write(index, 1000)).collect());
     world.at(3).submit(M, writes).await.unwrap();
     settle(&world, 2).await;

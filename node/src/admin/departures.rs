@@ -31,9 +31,9 @@ impl Node {
                 PoolCommand::Drain(drainee, true)
                 | PoolCommand::SoleCopies(SoleCopyCommand::Drain(drainee)),
             ) => require_movable(config, drainee),
-            Command::Pool(
-                PoolCommand::GiveUpDisk(disk) | PoolCommand::AcceptLoss(Drainee::Disk(disk)),
-            ) => require_older_copies(config, disk),
+            Command::Pool(PoolCommand::AcceptLoss(Drainee::Disk(disk))) => {
+                require_older_copies(config, disk)
+            }
             Command::DiskAdopt { disk, node } => require_sides_apart(config, disk, node),
             _ => Ok(()),
         }

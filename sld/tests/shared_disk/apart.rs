@@ -13,10 +13,8 @@ const STRUCTURES: MirrorId = MirrorId(2);
 /// Three mirrors of one region each, which take the whole pool.
 async fn pooled(limit: Option<u64>) -> World {
     let world = World::new(3, REGION, 1).await;
-    let enable = PoolCommand::Enable(world.group.config().up());
-    for command in [enable, PoolCommand::SetLimit(FS, limit)] {
-        assert_eq!(world.group.apply(&Command::Pool(command)), Applied::Ok);
-    }
+    let limit = Command::Pool(PoolCommand::SetLimit(FS, limit));
+    assert_eq!(world.group.apply(&limit), Applied::Ok);
     world
 }
 

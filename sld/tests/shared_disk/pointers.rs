@@ -184,19 +184,6 @@ async fn failed_writes_strand_no_revoke() {
 #[tokio::test(start_paused = true)]
 async fn only_repairs_allocate_in_suspect_mirrors() {
     let mut world = World::new(3, REGION, 1).await;
-    for switch in [
-        PoolCommand::Enable,
-        PoolCommand::EnableShrinking,
-        PoolCommand::EnableSafeguards,
-    ] {
-        assert_eq!(
-            world
-                .group
-                .apply(&Command::Pool(switch(world.group.config().up()))),
-            Applied::Ok
-        );
-    }
-
     world.down(2);
     world.recovered().await;
     world.down(3);

@@ -15,17 +15,8 @@ const FS: FsId = FsId(1);
 /// Three nodes with a pooled file system that has all their space.
 async fn pooled() -> World {
     let world = World::new(3, REGION, 1).await;
-    let nodes = world.group.config().up();
-    let commands = [
-        PoolCommand::Enable(nodes.clone()),
-        PoolCommand::EnableShrinking(nodes),
-        PoolCommand::SetLimit(FS, None),
-    ];
-    for command in commands
-        .map(Command::Pool)
-        .into_iter()
-        .chain([Command::FsFormatted { fs: FS }])
-    {
+    let limit = Command::Pool(PoolCommand::SetLimit(FS, None));
+    for command in [limit, Command::FsFormatted { fs: FS }] {
         assert_eq!(world.group.apply(&command), Applied::Ok);
     }
 

@@ -469,7 +469,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::ColdStarts
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
-            options.level = cluster::config::Level::SECTORS;
+            options.level = cluster::config::Level::FLOOR;
         }
 
         // One run in seven has rotating disks. A third of these mix them with flash.

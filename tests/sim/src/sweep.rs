@@ -41,7 +41,7 @@ impl Before {
     /// The level with which the cluster begins.
     pub(super) fn level(self) -> Level {
         if self == Before::Upgrade {
-            Level::SECTORS
+            Level::FLOOR
         } else {
             Level::OWN
         }

@@ -144,7 +144,7 @@ pub(super) struct WritableDisks {
 /// nothing that this would misread. Any other cluster must keep the bounds of its trees.
 fn sld_options(stopped: &Config) -> sld::Options {
     sld::Options {
-        stores_bounds: stopped.level >= Level::BOUNDS,
+        stores_bounds: stopped.level >= Level::FLOOR,
         ..sld::Options::default()
     }
 }
@@ -381,7 +381,7 @@ mod tests {
             sld_options(&stopped).stores_bounds
         };
         assert!(!stores_bounds(Level::default()));
-        assert!(stores_bounds(Level::BOUNDS));
+        assert!(stores_bounds(Level::FLOOR));
         assert!(stores_bounds(Level::OWN));
     }
 }

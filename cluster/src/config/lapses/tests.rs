@@ -119,7 +119,7 @@ fn only_the_outage_lapses() {
 #[test]
 fn lower_levels_record_nothing() {
     let mut config = cluster();
-    config.level = Level::SECTORS;
+    config.level = Level::FLOOR;
     accept_loss_of_outage(&mut config);
     assert_eq!(config.snapshots_of(FS).lapses, Lapses::default());
 }

@@ -2,6 +2,7 @@
 
 use super::LostBlockChange::{Acknowledged, Found, Healed};
 use super::*;
+use crate::config::{Applied, Level};
 use crate::config::{Command, MirrorInfo, PoolCommand};
 use std::collections::BTreeMap;
 
@@ -88,7 +89,7 @@ fn an_overflow_hides_no_block() {
 fn the_list_is_stored_with_its_mirror() {
     let mut config = Config {
         cluster: [1; 16],
-        level: Level::REVERTS,
+        level: Level::OWN,
         ..Config::default()
     };
     let mirror = MirrorInfo {
@@ -98,9 +99,7 @@ fn the_list_is_stored_with_its_mirror() {
     };
     config.mirrors.insert(MIRROR, mirror);
     let command = Command::Pool(PoolCommand::LostBlocks(vec![found(7, 1)]));
-    assert!(matches!(config.apply(&command), Applied::Refused(_)));
 
-    config.level = Level::SECTORS;
     assert_eq!(config.apply(&command), Applied::Ok);
     let sections = config.append_sections(Vec::new()).unwrap();
     let mut read = Config::default();

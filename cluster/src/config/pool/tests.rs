@@ -1,13 +1,11 @@
-//! The pool at its first levels, whose logs each start of an old cluster replays. The planner's
-//! tests cover the newest level.
+//! The commands of the pool. The planner's tests cover the places of the copies.
 
 use super::*;
 use crate::VecSet;
-use crate::config::{Command, MemberState};
+use crate::config::{Choice, Command, Sizing};
 use crate::ids::Incarnation;
-use crate::testing::Rng;
+use crate::planner::{self, NewFs};
 
-mod disk_balance;
 mod drain;
 mod release;
 mod safeguards;
@@ -21,7 +19,7 @@ fn run(config: &mut Config, command: Command) -> bool {
     config.check_invariants();
     assert!(!is_refused || *config == before, "{command:?}");
     assert!(
-        config.mirrors == before.mirrors || config.epoch == before.epoch.next(),
+        config.mirrors == before.mirrors || config.revision() > before.revision(),
         "{command:?}"
     );
     !is_refused
@@ -86,35 +84,23 @@ fn pooled(disks: &[u64], limit: Option<u64>) -> Config {
         join(&mut config, *regions);
     }
 
-    assert!(!run(
-        &mut config,
-        Command::Pool(PoolCommand::Enable([NodeId(1)].into()))
-    ));
-
-    let nodes = config.nodes.keys().copied().collect();
-    run(&mut config, Command::Pool(PoolCommand::Enable(nodes)));
-    assert!(run(
-        &mut config,
-        Command::Pool(PoolCommand::Create {
-            name: "a".into(),
-            uuid: [2; 16],
-            copies: 2,
-            limit
-        })
-    ));
+    config.raise_to(Level::OWN);
+    create(&mut config, Sizing::Pooled(limit));
     config
 }
 
-/// Like `pooled`, in a cluster that can shrink.
-fn shrinkable(disks: &[u64]) -> Config {
-    let mut config = pooled(disks, None);
-    let nodes = config.nodes.keys().copied().collect();
-    assert!(run(
-        &mut config,
-        Command::Pool(PoolCommand::EnableShrinking(nodes))
-    ));
-    run(&mut config, Command::FsFormatted { fs: FS });
-    config
+fn create(config: &mut Config, sizing: Sizing) {
+    let fs = FsId(config.next.fs);
+    let new = NewFs {
+        name: fs.to_string(),
+        uuid: [2; 16],
+        copies: 2,
+        sizing,
+        spread: None,
+        choice: Choice::default(),
+    };
+    assert!(run(config, planner::creation(config, &new).unwrap()));
+    run(config, Command::FsFormatted { fs });
 }
 
 fn release(config: &mut Config, mirrors: VecSet<MirrorId>) -> bool {
@@ -129,21 +115,6 @@ fn release(config: &mut Config, mirrors: VecSet<MirrorId>) -> bool {
 
 fn drain(config: &mut Config, drainee: Drainee, drain: bool) -> bool {
     run(config, Command::Pool(PoolCommand::Drain(drainee, drain)))
-}
-
-fn sync_all(config: &mut Config) {
-    let copies = config
-        .mirrors
-        .iter()
-        .flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk)))
-        .collect();
-    run(
-        config,
-        Command::MembersSynced {
-            copies,
-            epoch: config.epoch,
-        },
-    );
 }
 
 fn add_disk(config: &mut Config, node: NodeId, regions: u64) -> DiskId {
@@ -166,13 +137,7 @@ fn clear_waste(config: &mut Config) {
 }
 
 fn extend(config: &mut Config) -> bool {
-    run(
-        config,
-        Command::Pool(PoolCommand::Extend(
-            FS,
-            config.filesystems[&FS].mirrors.len() as u32,
-        )),
-    )
+    planner::growth(config, FS).is_some_and(|command| run(config, command))
 }
 
 fn fill(config: &mut Config) -> u64 {
@@ -238,64 +203,7 @@ fn one_new_node_helps_a_full_cluster() {
     fill(&mut config);
     join(&mut config, 1000);
     assert_eq!(config.space_for(FS), 0);
-    assert_eq!(fill(&mut crate::planner::balanced(&config)), 2000);
-}
-
-#[test]
-fn random_commands_keep_all_copies() {
-    for seed in 0..60 {
-        let mut rng = Rng::new(seed);
-        let mut config = pooled(&[20, 30, 20], None);
-        for _ in 0..150 {
-            let config = &mut config;
-            let node = NodeId(rng.range(1..7) as u32);
-            match rng.below(20) {
-                0 if config.next.node < 7 => join(config, rng.range(10..60)),
-                1 => down(config, node),
-                2..=6 => up(config, node),
-                7 => drop(extend(config)),
-                8 => drop(run(
-                    config,
-                    Command::Pool(PoolCommand::SetCopies(FS, rng.below(4) as u8)),
-                )),
-                9 => drop(run(
-                    config,
-                    Command::NodeLeave {
-                        node,
-                        leave: rng.percent(30),
-                    },
-                )),
-                10 => drop(run(
-                    config,
-                    Command::NodeRemove {
-                        node,
-                        accept_loss: false,
-                    },
-                )),
-                11..=13 => sync_all(config),
-                14 => clear_waste(config),
-                _ => {
-                    let current = |config: &Config| -> Vec<usize> {
-                        let count = |members: &[crate::config::Member]| {
-                            members
-                                .iter()
-                                .filter(|copy| copy.state == MemberState::InSync)
-                                .count()
-                        };
-                        config
-                            .mirrors
-                            .values()
-                            .map(|mirror| count(&mirror.members).min(config.wanted(mirror)))
-                            .collect()
-                    };
-
-                    let before = current(config);
-                    run(config, Command::Pool(PoolCommand::Balance));
-                    assert_eq!(current(config), before, "seed {seed}");
-                }
-            }
-        }
-    }
+    assert_eq!(fill(&mut planner::balanced(&config)), 2000);
 }
 
 #[test]
@@ -327,18 +235,11 @@ fn dropping_copies_needs_no_moves() {
         Command::Pool(PoolCommand::SetCopies(FS, 3))
     ));
     fill(&mut config);
-    let mut config = crate::planner::balanced(&config);
+    let mut config = planner::balanced(&config);
     run(&mut config, Command::Pool(PoolCommand::SetCopies(FS, 2)));
-    assert_eq!(crate::planner::balanced(&config).mirrors, config.mirrors);
-}
-
-#[test]
-fn shrinking_needs_all_nodes() {
-    let mut config = pooled(&[20; 3], None);
-    assert!(!run(
-        &mut config,
-        Command::Pool(PoolCommand::EnableShrinking([NodeId(1), NodeId(2)].into()))
-    ));
-    assert!(!release(&mut config, VecSet::new()));
-    assert!(!config.can_shrink() && shrinkable(&[20; 3]).can_shrink());
+    for (id, mirror) in planner::balanced(&config).mirrors {
+        let before = &config.mirrors[&id].members;
+        assert_eq!(mirror.members.len(), 2);
+        assert!(mirror.members.iter().all(|copy| before.contains(copy)));
+    }
 }

@@ -155,6 +155,6 @@ fn a_restore_without_record_counts_too() {
     assert!(is_kept(&config, MONDAY) && !begin(&mut config, 1, 2, "/wiki"));
 
     // The log of rc.4 must keep its meaning.
-    config.level = Level::SECTORS;
+    config.level = Level::FLOOR;
     assert!(!is_kept(&config, MONDAY));
 }

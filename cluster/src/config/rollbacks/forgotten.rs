@@ -8,7 +8,7 @@
 //! a forgotten time.
 
 use super::{FIRST_EPOCH, HeldCopy};
-use crate::config::{Config, Level, UsedNumbers};
+use crate::config::{Config, UsedNumbers};
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ impl Config {
     /// Compares the configuration that a disk carries with this one, which must be current.
     #[must_use]
     pub fn forgotten_time(&self, disk: DiskId, carried: &Config) -> Option<ForgottenTime> {
-        if self.level < Level::MACHINES || carried.cluster != self.cluster {
+        if carried.cluster != self.cluster {
             return None;
         }
 

@@ -1,6 +1,7 @@
 //! Which copy counts after a rollback. The first mirror has its copies on the first two disks.
 
 use super::*;
+use crate::config::Level;
 use crate::config::{Command, Drainee, PoolCommand, UsedNumbers};
 use crate::ids::{Incarnation, REGION_BLOCKS};
 use crate::testing::test_config;
@@ -14,11 +15,18 @@ const IMAGE: Epoch = Epoch(20);
 
 fn cluster() -> Config {
     let mut config = test_config(3, 2, REGION_BLOCKS);
-    config.level = Level::MACHINES;
     config.epoch = IMAGE;
     config.apply(&Command::Recovered { epoch: IMAGE });
     config.epoch = Epoch(30);
     config
+}
+
+/// With the guards, an absent copy that may be later becomes the current one at once.
+fn without_guards() -> Config {
+    Config {
+        level: Level::FLOOR,
+        ..cluster()
+    }
 }
 
 fn change(config: &mut Config, command: RollbackCommand) -> Applied {
@@ -120,7 +128,7 @@ fn an_image_without_the_copy_never_wins() {
 #[test]
 fn an_absent_copy_awaits_its_comparison() {
     for is_ahead in [false, true] {
-        let mut config = cluster();
+        let mut config = without_guards();
         stop_second(&mut config);
         find(&mut config, [(FIRST, rollback(&[]))]);
         start_second(&mut config);
@@ -209,10 +217,6 @@ fn a_revert_outlasts_repair_and_acknowledgement() {
         [(FIRST, rollback(&[SECOND])), (SECOND, rollback(&[]))],
     );
 
-    let mut of_older_node = config.clone();
-    of_older_node.reverts.clear();
-    assert!(of_older_node.last_revert(FS).abandons(before));
-
     config.apply(&Command::Pool(PoolCommand::Repaired(FS, config.epoch)));
     config.apply(&Command::Pool(PoolCommand::Acknowledge(config.epoch)));
     let mut stored = Config::default();
@@ -223,59 +227,29 @@ fn a_revert_outlasts_repair_and_acknowledgement() {
 }
 
 #[test]
-fn an_older_nodes_revert_never_falls() {
-    let mut inherited = cluster();
-    let before = inherited.epoch;
-    find(
-        &mut inherited,
-        [(FIRST, rollback(&[SECOND])), (SECOND, rollback(&[]))],
-    );
-
-    let repair = PoolCommand::Repaired(FS, inherited.epoch);
-    let acknowledge = PoolCommand::Acknowledge(inherited.epoch);
-    let raise = PoolCommand::EnableReverts(inherited.nodes.keys().copied().collect());
-    for (by_older_node, by_this_node) in [
-        (&repair, &acknowledge),
-        (&acknowledge, &repair),
-        (&repair, &raise),
-    ] {
-        let mut config = inherited.clone();
-        config.apply(&Command::Pool(by_older_node.clone()));
-        config.reverts.clear();
-
-        config.apply(&Command::Pool(by_this_node.clone()));
-        assert!(config.last_revert(FS).abandons(before), "{by_this_node:?}");
-    }
-}
-
-#[test]
 fn a_revert_voids_earlier_reports_of_resyncs() {
-    // A logged report keeps its meaning at the older level.
-    for (level, counts) in [(Level::MACHINES, true), (Level::REVERTS, false)] {
-        let mut config = cluster();
-        config.level = level;
-        let other = MirrorId(2);
-        let disk = DiskId(3);
-        config.set_state(other, disk, MemberState::Syncing { since: IMAGE });
-        let report = |epoch| Command::MembersSynced {
-            copies: vec![(other, disk)],
-            epoch,
-        };
+    let mut config = cluster();
+    let other = MirrorId(2);
+    let disk = DiskId(3);
+    config.set_state(other, disk, MemberState::Syncing { since: IMAGE });
+    let report = |epoch| Command::MembersSynced {
+        copies: vec![(other, disk)],
+        epoch,
+    };
 
-        let earlier = report(config.epoch);
-        config.promote(M, FIRST);
-        config.epoch = config.epoch.next();
-        config.apply(&earlier);
-        assert_eq!(config.in_sync_disks(other).contains(&disk), counts);
+    let earlier = report(config.epoch);
+    config.promote(M, FIRST);
+    config.epoch = config.epoch.next();
+    config.apply(&earlier);
+    assert!(!config.in_sync_disks(other).contains(&disk));
 
-        config.apply(&report(config.epoch));
-        assert!(config.in_sync_disks(other).contains(&disk));
-    }
+    config.apply(&report(config.epoch));
+    assert!(config.in_sync_disks(other).contains(&disk));
 }
 
 #[test]
 fn nobody_can_choose_an_unfilled_side() {
-    let mut config = cluster();
+    let mut config = without_guards();
     config.note_empty(M, FIRST);
     config.note_synced(M, FIRST);
     stop_second(&mut config);
@@ -402,7 +376,7 @@ fn with_third_copy_from(age: Epoch) -> Config {
 #[test]
 fn an_absent_later_copy_becomes_current() {
     // A logged comparison keeps its meaning at the older level.
-    for (level, current) in [(Level::SECTORS, FIRST), (Level::GUARDS, SECOND)] {
+    for (level, current) in [(Level::FLOOR, FIRST), (Level::GUARDS, SECOND)] {
         let mut config = cluster();
         config.level = level;
         stop_second(&mut config);

@@ -1,25 +1,13 @@
 //! Disks and nodes that leave, are lost, or are replaced.
 //!
-//! At the first levels these commands placed the copies themselves, and a replay must do the same.
-//! The planner's tests cover today's placement.
+//! The planner's tests cover the places of the new copies.
 
 use super::*;
 
-/// Reports every copy that is `Syncing` as in sync.
-fn sync_all(config: &mut Config) {
-    let syncing = |m: &&Member| matches!(m.state, Syncing { .. });
-    let copies = config
-        .mirrors
-        .iter()
-        .flat_map(|(id, m)| m.members.iter().filter(syncing).map(|m| (*id, m.disk)))
-        .collect();
-    ok(
-        config,
-        Command::MembersSynced {
-            copies,
-            epoch: config.epoch,
-        },
-    );
+/// Lets the planner work, until it has nothing more to repair.
+fn mend(config: &mut Config) {
+    *config = planner::mended(config);
+    config.check_invariants();
     settle(config);
 }
 
@@ -56,7 +44,7 @@ fn is_whole_without(config: &Config, node: u32) -> bool {
 
 #[test]
 fn lost_node_is_replaced_by_others() {
-    let mut config = first_level_cluster(3, 20);
+    let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     let remove = Command::NodeRemove {
         node: NodeId(3),
@@ -67,9 +55,8 @@ fn lost_node_is_replaced_by_others() {
     down(&mut config, &[(3, 1)]);
     ok(&mut config, remove);
     assert!(!config.nodes.contains_key(&NodeId(3)) && !config.disks.contains_key(&DiskId(3)));
-    assert_eq!(config.lacking().count(), 0, "there is room for all copies");
 
-    sync_all(&mut config);
+    mend(&mut config);
     assert!(is_whole_without(&config, 3));
 
     // The node's name and address are free, but its id is not.
@@ -93,7 +80,7 @@ fn lost_node_is_replaced_by_others() {
 
 #[test]
 fn a_new_node_replaces_a_lost_one() {
-    let mut config = first_level_cluster(2, 8);
+    let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, None);
     let mirrors = config.mirrors.len();
     down(&mut config, &[(2, 1)]);
@@ -104,7 +91,7 @@ fn a_new_node_replaces_a_lost_one() {
             accept_loss: false,
         },
     );
-    assert!(config.lacking().count() == mirrors && !config.can_heal());
+    assert_eq!(planner::mended(&config).lacking().count(), mirrors);
     assert_eq!(
         config.apply(&Command::NodeJoin {
             name: "n2".into(),
@@ -115,20 +102,15 @@ fn a_new_node_replaces_a_lost_one() {
 
     up(&mut config, 3, 1);
     disk(&mut config, 3, 33, 8);
-    assert!(config.can_heal());
-    ok(&mut config, Command::Heal);
-    assert_eq!(
-        states(&config, 1),
-        [(1, InSync), (3, Syncing { since: Epoch(0) })]
-    );
-    sync_all(&mut config);
-    assert!(is_whole_without(&config, 2) && !config.can_heal());
+
+    mend(&mut config);
+    assert!(is_whole_without(&config, 2));
 }
 
 #[test]
 fn two_new_nodes_replace_two_lost_ones() {
     for regions in [14, 15, 30, 31, 62] {
-        let mut config = first_level_cluster(5, regions);
+        let mut config = cluster(5, regions);
         create(&mut config, "fs", 3, None);
         down(&mut config, &[(1, 1), (4, 1)]);
         for node in [1, 4] {
@@ -148,7 +130,7 @@ fn two_new_nodes_replace_two_lost_ones() {
             });
             up(&mut config, node, 1);
             disk(&mut config, node, node as u8, regions);
-            ok(&mut config, Command::HealNeediestFirst);
+            mend(&mut config);
         }
 
         assert_eq!(config.lacking().count(), 0, "disks of {regions} regions");
@@ -187,7 +169,7 @@ fn removing_only_copies_needs_consent() {
 
 #[test]
 fn deleting_a_file_system_unblocks_removal() {
-    let mut config = first_level_cluster(3, 20);
+    let mut config = cluster(3, 20);
     create(&mut config, "data", 2, Some(6 * u64::from(REGION)));
     let scratch = create(&mut config, "scratch", 1, Some(6 * u64::from(REGION)));
     down(&mut config, &[(3, 1)]);
@@ -200,13 +182,13 @@ fn deleting_a_file_system_unblocks_removal() {
 
     ok(&mut config, Command::FsDelete { fs: scratch });
     ok(&mut config, remove);
-    sync_all(&mut config);
+    mend(&mut config);
     assert!(is_whole_without(&config, 3));
 }
 
 #[test]
 fn node_moves_its_copies_before_it_leaves() {
-    let mut config = first_level_cluster(3, 20);
+    let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(
         &mut config,
@@ -215,16 +197,9 @@ fn node_moves_its_copies_before_it_leaves() {
             leave: true,
         },
     );
-    assert!(
-        config
-            .mirrors
-            .values()
-            .all(|m| m.members.iter().filter(|m| m.state == InSync).count() == 2),
-        "no copy is dropped"
-    );
-    assert!(config.mirrors.values().any(|m| m.members.len() == 3));
+    assert!(config.has_copies(NodeId(1)), "no copy is dropped");
 
-    sync_all(&mut config);
+    mend(&mut config);
     assert!(is_whole_without(&config, 1));
     down(&mut config, &[(1, 1)]);
     ok(
@@ -244,63 +219,14 @@ fn node_moves_its_copies_before_it_leaves() {
 }
 
 #[test]
-fn move_without_space_is_refused() {
-    let mut config = first_level_cluster(2, 8);
-    create(&mut config, "fs", 2, None);
-    let leave = |leave| Command::DiskLeave {
-        disk: DiskId(2),
-        leave,
-    };
-    assert!(refused(&mut config, leave(true)).contains("no room for 512 MiB"));
-    assert!(
-        refused(
-            &mut config,
-            Command::NodeLeave {
-                node: NodeId(2),
-                leave: true
-            }
-        )
-        .contains("n2 cannot leave")
-    );
-
-    // The copies can move to another disk of the same node.
-    let other = disk(&mut config, 2, 22, 9);
-    ok(&mut config, leave(true));
-    let before = config.clone();
-    ok(&mut config, leave(false));
-    assert!(
-        config
-            .mirrors
-            .values()
-            .all(|m| m.members.iter().all(|m| m.disk != other)),
-        "the move was cancelled"
-    );
-    assert!(!config.disks[&other].waste.is_empty());
-
-    config = before;
-    sync_all(&mut config);
-    assert!(
-        !config.disks.contains_key(&DiskId(2))
-            && config.mirrors.values().all(|m| m.members.len() == 2)
-    );
-}
-
-#[test]
 fn zeroed_space_is_reused() {
     let mut config = cluster(2, 8);
     let all = create(&mut config, "all", 2, None);
     ok(&mut config, Command::FsDelete { fs: all });
-    let again = Command::FsCreate {
-        name: "all".into(),
-        uuid: [1; 16],
-        copies: 2,
-        blocks: None,
-    };
 
-    assert!(refused(&mut config, again.clone()).contains("too little"));
+    assert!(creation(&config, "all", 2, None).is_err());
     clear_all(&mut config);
-    assert!(matches!(config.apply(&again), Applied::Fs(_)));
-    config.check_invariants();
+    create(&mut config, "all", 2, None);
     assert_eq!(
         config.mirrors.values().map(|m| m.blocks).sum::<u32>(),
         8 * REGION
@@ -309,7 +235,7 @@ fn zeroed_space_is_reused() {
 
 #[test]
 fn failed_disk_without_copies_can_leave() {
-    let mut config = first_level_cluster(3, 20);
+    let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(&mut config, Command::DiskFault { disk: DiskId(2) });
     ok(
@@ -319,11 +245,8 @@ fn failed_disk_without_copies_can_leave() {
             leave: true,
         },
     );
-    assert!(
-        !config.disks.contains_key(&DiskId(2)),
-        "the disk's copies are obsolete"
-    );
-    sync_all(&mut config);
+    mend(&mut config);
+    assert!(!config.disks.contains_key(&DiskId(2)));
     assert!(is_whole_without(&config, 2));
 }
 
@@ -358,30 +281,14 @@ fn healthy_disks_of_lost_nodes_are_adopted() {
             accept_loss: false,
         },
     );
-    sync_all(&mut config);
-    clear_all(&mut config);
-    ok(&mut config, Command::Heal);
-    sync_all(&mut config);
+    mend(&mut config);
+
     assert!(
         config
             .mirrors
             .values()
             .all(|m| m.members.len() == 2 && m.members.iter().all(|m| m.state == InSync))
     );
-}
-
-#[test]
-fn stored_versions_are_read() {
-    let mut config = first_level_cluster(3, 8);
-    ok(
-        &mut config,
-        Command::TokenAdd {
-            hash: [5; 32],
-            expires_unix: 99,
-        },
-    );
-    let read = postcard::from_bytes::<stored::Config2>(&stored::encode_2(&config)).unwrap();
-    assert_eq!(Config::from(read), config);
 }
 
 #[test]
@@ -398,15 +305,7 @@ fn suspect_space_is_zeroed_before_reuse() {
         );
     }
 
-    let why = refused(
-        &mut config,
-        Command::FsCreate {
-            name: "more".into(),
-            uuid: [5; 16],
-            copies: 2,
-            blocks: None,
-        },
-    );
+    let why = creation(&config, "more", 2, None).unwrap_err();
     assert!(why.contains("still zeroing 448 MiB"), "{why}");
     clear_all(&mut config);
     create(&mut config, "more", 2, Some(7 * u64::from(REGION)));

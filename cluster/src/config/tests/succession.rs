@@ -9,7 +9,6 @@ const TOKEN: [u8; 32] = [7; 32];
 fn with_a_dead_node() -> Config {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
-    config.level = Level::MACHINES;
     config.apply(&Command::TokenAdd {
         hash: TOKEN,
         expires_unix: 10,
@@ -85,7 +84,5 @@ fn wrong_claims_change_nothing() {
 
     let command = succeed(3, &[3], "new:1");
     config.tokens.remove(&TOKEN);
-    assert!(refused(&mut config, command.clone()).contains("revoked"));
-    config.level = Level::TENANCIES;
-    assert!(refused(&mut config, command).contains("upgraded"));
+    assert!(refused(&mut config, command).contains("revoked"));
 }

@@ -25,7 +25,7 @@ fn add_ssd(config: &mut Config, node: u32, regions: u64) {
 
 /// Each node has a rotating disk of 400 regions, and an SSD unless its size is 0.
 fn mixed(ssds: &[u64]) -> Config {
-    let mut config = cluster(&vec![400; ssds.len()], Level::OWN);
+    let mut config = cluster(&vec![400; ssds.len()]);
     for (node, regions) in (1..).zip(ssds) {
         run(&mut config, order(ClassCommand::Guess(DiskId(node), Hdd)));
         if *regions > 0 {
@@ -91,9 +91,6 @@ fn a_guess_replaces_no_class() {
     run(&mut config, order(ClassCommand::SetDisk(DiskId(1), Ssd)));
     run(&mut config, order(ClassCommand::Guess(DiskId(1), Hdd)));
     assert_eq!(config.class_of(DiskId(1)), Some(Ssd));
-
-    let mut older = cluster(&[64; 3], Level::TENANCIES);
-    assert!(!run(&mut older, order(ClassCommand::Guess(DiskId(1), Hdd))));
 }
 
 #[test]

@@ -300,15 +300,12 @@ fn the_old_layout_returns_with_the_disks() {
 }
 
 #[test]
-fn only_new_clusters_heal_unasked() {
+fn upgraded_clusters_heal_only_when_asked() {
     assert!(pooled(&[20; 3]).stand_ins.is_on());
 
-    let mut config = cluster(&[20; 3], Level::REVERTS);
-    create(&mut config, Sizing::Pooled(None), None).unwrap();
+    let mut config = pooled(&[20; 3]);
+    config.stand_ins.switch = HealingSwitch::Undecided;
     let start = PoolCommand::StandIns(StandInCommand::Switch(true));
-    assert!(!pool(&mut config, start.clone()));
-    raise(&mut config, Level::OWN);
-    assert_eq!(config.stand_ins.switch, HealingSwitch::Undecided);
 
     fail(&mut config, DEAD);
     let command = plan_within(&config, None).command.unwrap();

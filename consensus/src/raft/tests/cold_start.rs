@@ -375,7 +375,7 @@ fn recover_needs_no_second_command() {
 #[test]
 fn a_mixed_cluster_neither_waits_nor_counts() {
     for (nodes, returning) in [(2, &[1][..]), (3, &[2, 3])] {
-        let mut site = Site::at(Level::SECTORS, nodes);
+        let mut site = Site::at(Level::FLOOR, nodes);
         if nodes == 3 {
             site.lose(2);
         }

@@ -12,8 +12,8 @@ const FS: FsId = FsId(1);
 /// A cluster with a pooled file system.
 fn at_level(level: Level) -> Config {
     let mut config = cluster::testing::decoders::config();
-    config.level = Level::FIRST;
-    cluster::testing::raise_to(&mut config, level);
+    config.level = Level::default();
+    config.raise_to(level);
 
     let create = PoolCommand::Create {
         name: "a".into(),
@@ -30,7 +30,7 @@ fn at_level(level: Level) -> Config {
 
 #[test]
 fn states_open_with_and_without_drains() {
-    let machine = Machine::new(at_level(Level::POOL));
+    let machine = Machine::new(at_level(Level::old(1)));
     // Programs that know only the pool write these bytes.
     let body =
         postcard::to_vec(&(&machine, &machine.config.pool, &machine.config.returns)).unwrap();
@@ -38,7 +38,7 @@ fn states_open_with_and_without_drains() {
     assert_eq!(decode_machine(&earlier).ok().as_ref(), Some(&machine));
     assert_eq!(encode_machine(&machine), Some(earlier));
 
-    let mut machine = Machine::new(at_level(Level::SHRINKING));
+    let mut machine = Machine::new(at_level(Level::old(2)));
     for drains in [
         Drains::default(),
         Drains {

@@ -28,7 +28,7 @@ pub(crate) const VERSION: u8 = 5;
 /// Whether this program can take over from a daemon that hands over in this version, and whose
 /// cluster has this level. A daemon names its level from level 13 on.
 pub fn can_inherit(version: u8, level: Option<Level>) -> bool {
-    let known_levels = Level::SECTORS..=Level::OWN;
+    let known_levels = Level::FLOOR..=Level::OWN;
     version == VERSION && level.is_some_and(|level| known_levels.contains(&level))
 }
 
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn only_the_last_release_hands_over() {
-        assert!(can_inherit(VERSION, Some(Level::SECTORS)));
+        assert!(can_inherit(VERSION, Some(Level::FLOOR)));
         assert!(can_inherit(VERSION, Some(Level::OWN)));
 
         assert!(!can_inherit(VERSION - 1, Some(Level::OWN)));

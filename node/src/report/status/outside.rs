@@ -353,7 +353,7 @@ mod tests {
     #[test]
     fn a_waiting_upgrade_says_what_it_needs() {
         let mut config = three();
-        config.level = cluster::config::Level::FIRST;
+        config.level = cluster::config::Level::default();
         config.nodes.get_mut(&NodeId(1)).unwrap().up = false;
         let status = assess(&view(config), &Facts::default());
         let mut problems = status.problems.iter();

@@ -138,3 +138,45 @@ fn layers_of_fuse_import_only_downwards() {
     }
     check(problems);
 }
+
+/// The readers of old stored forms, besides the file that declares their module `legacy`.
+const LEGACY_READERS: [&str; 6] = [
+    "cluster/src/config/command.rs",
+    "cluster/src/config/level.rs",
+    "cluster/src/config/reverts.rs",
+    "cluster/src/config/stored.rs",
+    "mirror/src/format/summary.rs",
+    "mirror/src/shell/disk/mend.rs",
+];
+
+#[test]
+fn only_readers_know_old_stored_forms() {
+    let mut problems = Vec::new();
+    for (file, text) in sources() {
+        if file.contains("legacy") || file.contains("tests") {
+            continue;
+        }
+
+        let is_reader = text.contains("mod legacy;") || LEGACY_READERS.contains(&file.as_str());
+        let product = text
+            .split("#[cfg(test)]\nmod tests {")
+            .next()
+            .unwrap_or_default();
+        for line in product
+            .lines()
+            .filter(|line| !line.trim().starts_with("//"))
+        {
+            if line.contains("legacy::") && !is_reader {
+                problems.push(format!(
+                    "{file}: only the reader of a format may use its `legacy`"
+                ));
+            }
+            if line.contains("Level::old(") {
+                problems.push(format!(
+                    "{file}: only `legacy` may name a level below the floor"
+                ));
+            }
+        }
+    }
+    check(problems);
+}

@@ -36,7 +36,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "consensus::store::Hard",
     "consensus::store::LogEntry",
     "consensus::store::SnapshotData",
-    "cluster::config::stored::Config2",
+    "cluster::config::legacy::stored::Config2",
     // The note that a daemon leaves to its successor.
     "daemon::cold_start::OwnedNote",
     // The sections that follow the configuration, and the end of its copy on a disk.

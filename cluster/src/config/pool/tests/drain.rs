@@ -6,17 +6,17 @@ const THIRD: Drainee = Drainee::Node(NodeId(3));
 
 #[test]
 fn drained_nodes_stay_empty_until_cancelled() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     for _ in 0..4 {
         extend(&mut config);
     }
     assert!(drain(&mut config, THIRD, true));
-    assert!(!config.is_vacant(THIRD) && !config.is_at_rest() && config.lacking().next().is_none());
+    assert!(!config.is_vacant(THIRD) && !config.is_at_rest());
 
-    sync_all(&mut config);
+    config = planner::mended(&config);
     let later = add_disk(&mut config, NodeId(3), 100);
     assert_eq!(fill(&mut config), 100);
-    let mut config = crate::planner::balanced(&config);
+    let mut config = planner::balanced(&config);
     assert!(
         config.is_vacant(THIRD)
             && config.is_drained(later)
@@ -24,14 +24,14 @@ fn drained_nodes_stay_empty_until_cancelled() {
             && config.is_at_rest()
     );
     assert!(drain(&mut config, THIRD, false));
-    assert!(!crate::planner::balanced(&config).is_vacant(THIRD));
+    assert!(!planner::balanced(&config).is_vacant(THIRD));
 }
 
 #[test]
 fn drained_disks_leave_at_once() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     assert!(drain(&mut config, Drainee::Disk(DiskId(1)), true));
-    sync_all(&mut config);
+    config = planner::mended(&config);
     assert!(config.disks.contains_key(&DiskId(1)));
     run(
         &mut config,
@@ -45,21 +45,20 @@ fn drained_disks_leave_at_once() {
 
 #[test]
 fn cancelled_drains_keep_the_old_copies() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     let before = config.mirrors.clone();
-    assert!(drain(&mut config, THIRD, true) && config.mirrors != before);
+    assert!(drain(&mut config, THIRD, true));
+    let moves = planner::next_change(&config).unwrap();
+    assert!(run(&mut config, moves) && config.mirrors != before);
     assert!(drain(&mut config, THIRD, false));
-    assert_eq!(config.mirrors, before);
+    assert_eq!(planner::mended(&config).mirrors, before);
 }
 
 #[test]
 fn impossible_drains_change_nothing() {
-    assert!(!drain(&mut pooled(&[100; 3], None), THIRD, true));
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     assert!(
         !drain(&mut config, Drainee::Node(NodeId(9)), true)
             && !drain(&mut config, Drainee::Disk(DiskId(9)), false)
     );
-    fill(&mut config);
-    assert!(!drain(&mut config, THIRD, true));
 }

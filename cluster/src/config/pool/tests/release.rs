@@ -9,22 +9,10 @@ fn all(config: &Config) -> VecSet<MirrorId> {
     config.mirrors.keys().copied().collect()
 }
 
-fn create_other(config: &mut Config, limit: Option<u64>) {
-    assert!(run(
-        config,
-        Command::Pool(PoolCommand::Create {
-            name: "b".into(),
-            uuid: [3; 16],
-            copies: 2,
-            limit
-        })
-    ));
-}
-
 #[test]
 fn released_space_serves_other_file_systems() {
-    let mut config = shrinkable(&[100; 3]);
-    create_other(&mut config, None);
+    let mut config = pooled(&[100; 3], None);
+    create(&mut config, Sizing::Pooled(None));
     fill(&mut config);
     let mirrors = config.releasable(FS);
     let size = config.size_of(FS);
@@ -48,7 +36,7 @@ fn released_space_serves_other_file_systems() {
 
 #[test]
 fn slow_zeroing_costs_no_space() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     let all = fill(&mut config);
     let mirrors = config.releasable(FS);
     release(&mut config, mirrors);
@@ -73,8 +61,8 @@ fn slow_zeroing_costs_no_space() {
 }
 
 #[test]
-fn releases_count_only_in_their_epoch() {
-    let mut config = shrinkable(&[100; 3]);
+fn releases_count_only_in_their_revision() {
+    let mut config = pooled(&[100; 3], None);
     let late = Command::Pool(PoolCommand::Release {
         revision: config.revision(),
         mirrors: all(&config),
@@ -82,26 +70,15 @@ fn releases_count_only_in_their_epoch() {
     let before = config.clone();
     release(&mut config, VecSet::new());
     run(&mut config, late);
-    assert_eq!(
-        config,
-        Config {
-            epoch: before.epoch.next(),
-            ..before
-        }
-    );
+    assert_eq!(config.mirrors, before.mirrors);
+    assert_eq!(config.revision().0, before.revision().0 + 1);
 }
 
 #[test]
 fn first_unsettled_and_reserved_mirrors_stay() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     extend(&mut config);
-    config.apply(&Command::FsCreate {
-        name: "b".into(),
-        uuid: [3; 16],
-        copies: 2,
-        blocks: Some(20 * REGION),
-    });
-    run(&mut config, Command::FsFormatted { fs: OTHER });
+    create(&mut config, Sizing::Reserved(Some(20 * REGION)));
     down(&mut config, NodeId(3));
 
     let mut staying = config.mirrors.clone();
@@ -117,7 +94,7 @@ fn first_unsettled_and_reserved_mirrors_stay() {
 
 #[test]
 fn fresh_extensions_are_kept() {
-    let mut config = shrinkable(&[4000; 3]);
+    let mut config = pooled(&[4000; 3], None);
     let mut before = all(&config);
     while extend(&mut config) {
         assert_eq!(
@@ -131,7 +108,7 @@ fn fresh_extensions_are_kept() {
     release(&mut config, mirrors);
     assert_eq!(
         config.size_of(FS) / REGION,
-        60,
+        32,
         "the first mirror and one extension"
     );
 }
@@ -139,8 +116,8 @@ fn fresh_extensions_are_kept() {
 #[test]
 fn needy_file_systems_get_the_reserve() {
     for (limit, is_needy) in [(None, true), (Some(1), false)] {
-        let mut config = shrinkable(&[100; 3]);
-        create_other(&mut config, limit);
+        let mut config = pooled(&[100; 3], None);
+        create(&mut config, Sizing::Pooled(limit));
         fill(&mut config);
         let empty: VecSet<MirrorId> = config.releasable(FS).into_iter().take(1).collect();
         assert_eq!(config.dispensable(FS, empty.clone()) == empty, is_needy);
@@ -149,7 +126,7 @@ fn needy_file_systems_get_the_reserve() {
 
 #[test]
 fn a_failed_disk_frees_the_spares() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     fill(&mut config);
     let mut empty = config.releasable(FS);
     assert_ne!(config.dispensable(FS, empty.clone()), empty);

@@ -2,15 +2,6 @@
 
 use super::*;
 
-fn enable(config: &mut Config) -> bool {
-    run(
-        config,
-        Command::Pool(PoolCommand::EnableSafeguards(
-            config.nodes.keys().copied().collect(),
-        )),
-    )
-}
-
 /// Loses the only current copy of the mirrors on n2 and n3, and brings the older one into service.
 fn revert(config: &mut Config) {
     down(config, NodeId(2));
@@ -53,8 +44,7 @@ fn add_empty_disk(config: &mut Config) -> DiskId {
 
 #[test]
 fn reverted_mirrors_await_repair_and_acknowledgement() {
-    let mut config = shrinkable(&[100; 3]);
-    assert!(enable(&mut config));
+    let mut config = pooled(&[100; 3], None);
     let before = config.epoch;
     revert(&mut config);
 
@@ -101,7 +91,7 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
 
 #[test]
 fn reverted_snapshots_get_new_identities() {
-    let mut config = shrinkable(&[100; 3]);
+    let mut config = pooled(&[100; 3], None);
     config.snapshots.entry(FS).or_default().add(
         1,
         crate::config::Title {
@@ -114,42 +104,22 @@ fn reverted_snapshots_get_new_identities() {
 }
 
 #[test]
-fn safeguards_need_all_nodes() {
-    let mut config = shrinkable(&[100; 3]);
-    assert!(!run(
-        &mut config,
-        Command::Pool(PoolCommand::EnableSafeguards([NodeId(1), NodeId(2)].into()))
-    ));
-    revert(&mut config);
-    assert!(
-        !config.has_safeguards() && !config.keeps_remains(FS),
-        "older daemons must reach the same state"
-    );
-}
-
-#[test]
 fn failed_empty_disks_come_back() {
-    let mut config = shrinkable(&[100; 3]);
-    assert!(enable(&mut config));
+    let mut config = pooled(&[100; 3], None);
     let disk = add_empty_disk(&mut config);
     run(&mut config, Command::DiskFault { disk });
-    assert!(!config.seems_replaced(disk));
     assert!(run(&mut config, Command::DiskRestored { disk }) && config.serves(disk));
 }
 
 #[test]
 fn replaced_disks_leave_the_cluster() {
-    for is_enabled_first in [false, true] {
-        let mut config = shrinkable(&[100; 3]);
-        assert!(!is_enabled_first || enable(&mut config));
-        for old in [add_empty_disk(&mut config), DiskId(1)] {
-            run(&mut config, Command::DiskFault { disk: old });
-            let new = add_empty_disk(&mut config);
-            assert!(run(&mut config, Command::DiskReplace { old, new }));
-            assert_eq!(config.disks.contains_key(&old), !is_enabled_first);
-            assert!(!run(&mut config, Command::DiskRestored { disk: old }));
-        }
-        assert!(enable(&mut config));
-        assert!(config.retired.len() == 2 && config.disks.values().all(|disk| !disk.is_out()));
+    let mut config = pooled(&[100; 3], None);
+    for old in [add_empty_disk(&mut config), DiskId(1)] {
+        run(&mut config, Command::DiskFault { disk: old });
+        let new = add_empty_disk(&mut config);
+        assert!(run(&mut config, Command::DiskReplace { old, new }));
+        assert!(!config.disks.contains_key(&old));
+        assert!(!run(&mut config, Command::DiskRestored { disk: old }));
     }
+    assert!(config.retired.len() == 2 && config.disks.values().all(|disk| !disk.is_out()));
 }

@@ -7,7 +7,8 @@
 //! Excludes: moving existing copies (`heal`).
 
 use crate::config::Config;
-use crate::ids::{DiskId, NodeId, REGION_BLOCKS};
+use crate::config::areas::{AREA_REGIONS_MAX, Free, Planned, free_space_on};
+use crate::ids::{NodeId, REGION_BLOCKS};
 use crate::{VecMap, VecSet};
 
 /// The maximum number of slots per disk, where that is possible. Enough to spread the load of a
@@ -15,29 +16,9 @@ use crate::{VecMap, VecSet};
 const SLOTS_PER_DISK: u64 = 8;
 /// The limit for disks that are much larger than the smallest one.
 const SLOTS_PER_DISK_MAX: u64 = 64;
-/// The size of an area in blocks must fit into a `u32`.
-pub(crate) const AREA_REGIONS_MAX: u64 = (u32::MAX / REGION_BLOCKS) as u64;
-
-/// A planned mirror.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Planned {
-    /// Blocks of each copy.
-    pub(crate) blocks: u32,
-    /// Disk and first block of each copy.
-    pub(crate) areas: Vec<(DiskId, u64)>,
-}
-
-/// A contiguous extent of free space on a disk.
-#[derive(Clone, Debug)]
-pub(crate) struct Free {
-    pub(crate) disk: DiskId,
-    pub(crate) node: NodeId,
-    pub(crate) base: u64,
-    pub(crate) regions: u64,
-}
 
 /// Lays out a file system. The error says why that is impossible.
-pub(crate) fn plan(
+pub(super) fn plan(
     config: &Config,
     copies: u8,
     blocks: Option<u64>,
@@ -106,51 +87,9 @@ pub(crate) fn plan(
         .collect())
 }
 
-/// The free extents of each usable disk. The last extent of a disk is listed even if it is empty.
-pub(crate) fn free_space(config: &Config) -> Vec<Free> {
+/// The free extents of each usable disk.
+pub(super) fn free_space(config: &Config) -> Vec<Free> {
     free_space_on(config, |disk| config.serves(disk) && config.stays(disk))
-}
-
-/// Like `free_space`, for the selected disks.
-pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec<Free> {
-    let mut taken: VecMap<DiskId, Vec<(u64, u64)>> = VecMap::new();
-    for mirror in config.mirrors.values() {
-        for member in &mirror.members {
-            taken
-                .entry(member.disk)
-                .or_default()
-                .push((member.base, member.base + u64::from(mirror.blocks)));
-        }
-    }
-
-    let mut free = Vec::new();
-    for (id, disk) in config.disks.iter().filter(|(id, _)| on(**id)) {
-        let mut areas = taken.remove(id).unwrap_or_default();
-        areas.extend(
-            disk.waste
-                .iter()
-                .map(|w| (w.base, w.base + u64::from(w.blocks))),
-        );
-        areas.sort_unstable();
-        areas.push((disk.blocks, disk.blocks));
-
-        let mut base = 0;
-        let last = areas.len() - 1;
-        for (at, (start, end)) in areas.into_iter().enumerate() {
-            let regions = start.saturating_sub(base) / u64::from(REGION_BLOCKS);
-            if regions > 0 || at == last {
-                free.push(Free {
-                    disk: *id,
-                    node: disk.node,
-                    base,
-                    regions,
-                });
-            }
-            base = base.max(end);
-        }
-    }
-
-    free
 }
 
 /// Slot sizes to try, in regions. The preferred one comes first.

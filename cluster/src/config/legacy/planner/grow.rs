@@ -1,6 +1,7 @@
 //! Gives file systems their mirrors, and changes their number of copies.
 
-use super::layout::{self, Free, Planned};
+use super::layout;
+use crate::config::areas::{AREA_REGIONS_MAX, Free, Planned, free_space_on};
 use crate::config::{Applied, Config, FsInfo, REGION, capacity, refuse};
 use crate::ids::{FsId, NodeId, REGION_BLOCKS};
 use crate::{VecMap, VecSet};
@@ -15,9 +16,9 @@ const PARTS_MIN: u64 = 16;
 
 impl Config {
     /// The free regions of each node that has disks.
-    pub(in crate::config) fn space_of_nodes(&self) -> VecMap<NodeId, u64> {
+    pub(super) fn space_of_nodes(&self) -> VecMap<NodeId, u64> {
         let mut free_space = VecMap::new();
-        for free in layout::free_space_on(self, |disk| self.is_pooled(disk)) {
+        for free in free_space_on(self, |disk| self.is_pooled(disk)) {
             *free_space.entry(free.node).or_default() += free.regions;
         }
         free_space
@@ -41,19 +42,19 @@ impl Config {
 
     /// The number of mirrors by which a file system of this many blocks grows, and the number of
     /// regions in each.
-    pub(crate) fn old_extension(&self, blocks: u64) -> (u64, u64) {
+    pub(super) fn old_extension(&self, blocks: u64) -> (u64, u64) {
         let (disks, average) = self.average_disk();
         (
             disks,
             (blocks / REGION / disks)
                 .clamp(average / PARTS_MAX, average / PARTS_MIN)
-                .clamp(1, layout::AREA_REGIONS_MAX),
+                .clamp(1, AREA_REGIONS_MAX),
         )
     }
 
     /// Adds as many mirrors as there are disks, so that all disks share the work. This doubles a
     /// small file system.
-    pub(in crate::config) fn extend(&mut self, fs: FsId) -> Result<(), Applied> {
+    pub(in crate::config::legacy) fn extend(&mut self, fs: FsId) -> Result<(), Applied> {
         let next = self.epoch.next();
         let before = self.size_of(fs);
         let (disks, regions) = self.old_extension(before);
@@ -80,15 +81,15 @@ impl Config {
     }
 
     /// Places a mirror of up to `regions` on the nodes with the most space, running ones first.
-    pub(in crate::config) fn plan_mirror(&self, copies: usize, regions: u64) -> Option<Planned> {
+    pub(super) fn plan_mirror(&self, copies: usize, regions: u64) -> Option<Planned> {
         let free_space = self.space_of_nodes();
         let mut nodes = VecSet::new();
-        let mut free: Vec<Free> = layout::free_space_on(self, |disk| self.is_pooled(disk));
+        let mut free: Vec<Free> = free_space_on(self, |disk| self.is_pooled(disk));
         let fills = self.fills();
 
         // A copy on the emptiest disk of its node does not have to move later.
         let emptiness = |piece: &Free| {
-            (self.can_shrink() && piece.regions >= regions).then(|| Reverse(fills.of(piece.disk)))
+            (self.has_siblings() && piece.regions >= regions).then(|| Reverse(fills.of(piece.disk)))
         };
         free.sort_by_key(|piece| {
             Reverse((
@@ -126,18 +127,14 @@ impl Config {
         })
     }
 
-    pub(in crate::config) fn set_copies(&mut self, fs: FsId, copies: u8) -> Result<(), Applied> {
-        let next = self.epoch.next();
-        let before = std::mem::replace(&mut self.filesystem(fs)?.copies, copies);
-        if copies == 0 {
-            return Err(refuse(
-                "a file system needs at least one copy of every block",
-            ));
-        }
-        if self.is_planned() {
-            self.epoch = next;
-            return Ok(());
-        }
+    /// Drops and adds copies after a file system has got another number of them, in the epoch that
+    /// has just begun. The caller must discard the configuration after an error.
+    pub(in crate::config::legacy) fn follow_copies(
+        &mut self,
+        before: &Config,
+        fs: FsId,
+    ) -> Result<(), Applied> {
+        let copies = self.filesystem(fs)?.copies;
 
         for mirror in self.filesystem(fs)?.mirrors.clone() {
             while self.has_surplus(mirror) {
@@ -145,8 +142,13 @@ impl Config {
             }
         }
 
-        self.heal_all(self.neediest_first());
-        if copies > before && self.lacking().any(|mirror| self.mirrors[&mirror].fs == fs) {
+        self.heal_in_order(self.neediest_first(), self.epoch);
+        let has_more = copies > before.filesystems[&fs].copies;
+        if has_more
+            && self
+                .old_lacking()
+                .any(|mirror| self.mirrors[&mirror].fs == fs)
+        {
             let zeroing = self.zeroing_advice();
             return Err(refuse(format!(
                 "{copies} copies need room on {copies} running nodes; add a node or disks{zeroing}"
@@ -154,11 +156,10 @@ impl Config {
         }
 
         self.shed();
-        self.epoch = next;
         Ok(())
     }
 
-    pub(in crate::config) fn fs_create(
+    pub(in crate::config::legacy) fn fs_create(
         &mut self,
         name: &str,
         uuid: [u8; 16],
@@ -184,7 +185,32 @@ impl Config {
         Ok(Applied::Fs(fs))
     }
 
-    pub(in crate::config) fn fs_grow(
+    pub(in crate::config::legacy) fn create_pooled(
+        &mut self,
+        name: &str,
+        uuid: [u8; 16],
+        copies: u8,
+        limit: Option<u64>,
+    ) -> Result<Applied, Applied> {
+        self.check_fs_name(name)?;
+        layout::plan(self, copies, Some(1)).map_err(refuse)?;
+        let fs = FsId(self.next.fs);
+        self.next.fs += 1;
+
+        let info = FsInfo {
+            name: name.to_owned(),
+            uuid,
+            copies,
+            mirrors: Vec::new(),
+            formatted: false,
+        };
+        self.filesystems.insert(fs, info);
+        self.pool.limits.insert(fs, limit);
+        self.extend(fs)?;
+        Ok(Applied::Fs(fs))
+    }
+
+    pub(in crate::config::legacy) fn fs_grow(
         &mut self,
         fs: FsId,
         known: u32,

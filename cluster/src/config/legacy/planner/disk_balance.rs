@@ -20,11 +20,11 @@ const FULL: u128 = 1 << 64;
 const GAP: u128 = FULL / 16;
 
 /// For each disk: the blocks that its copies take, and its size.
-pub(in crate::config) struct Fills(VecMap<DiskId, (u64, u64)>);
+pub(super) struct Fills(VecMap<DiskId, (u64, u64)>);
 
 impl Fills {
     /// The share of a disk that its copies take.
-    pub(in crate::config) fn of(&self, disk: DiskId) -> u128 {
+    pub(super) fn of(&self, disk: DiskId) -> u128 {
         self.share(disk, self.0.get(&disk).map_or(0, |(used, _)| *used))
     }
 
@@ -35,7 +35,7 @@ impl Fills {
 }
 
 impl Config {
-    pub(in crate::config) fn fills(&self) -> Fills {
+    pub(super) fn fills(&self) -> Fills {
         let mut fills: VecMap<DiskId, (u64, u64)> = self
             .disks
             .iter()
@@ -54,8 +54,8 @@ impl Config {
 
     /// Chooses a sibling for a copy of a pooled file system: the largest one that the two most
     /// uneven disks allow.
-    pub(in crate::config) fn move_within_node(&self) -> Option<Wanted> {
-        if !self.can_shrink() {
+    pub(super) fn move_within_node(&self) -> Option<Wanted> {
+        if !self.has_siblings() {
             return None;
         }
 
@@ -97,8 +97,8 @@ impl Config {
 
     /// If a mirror has siblings: the incomplete one, or else the unreachable one, or else the one
     /// on the fuller disk.
-    pub(in crate::config) fn worse_sibling(&self, id: MirrorId) -> Option<&Member> {
-        let mirror = self.mirrors.get(&id).filter(|_| self.can_shrink())?;
+    pub(super) fn worse_sibling(&self, id: MirrorId) -> Option<&Member> {
+        let mirror = self.mirrors.get(&id).filter(|_| self.has_siblings())?;
         let staying = || mirror.members.iter().filter(|copy| self.stays(copy.disk));
         let is_sibling = |copy: &&Member| {
             staying()

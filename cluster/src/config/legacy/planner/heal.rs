@@ -1,13 +1,14 @@
 //! Creates missing copies, and drops those on leaving disks.
 
-use super::layout::{self};
-use crate::config::{Applied, Config, Member, MemberState, Waste};
+use super::layout;
+use crate::config::areas::Free;
+use crate::config::{Applied, Config, Drainee, Member, MemberState, Waste, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
 
 /// A copy to create.
-pub(in crate::config) struct Wanted {
+pub(super) struct Wanted {
     pub mirror: MirrorId,
     pub disk: DiskId,
     pub base: u64,
@@ -16,12 +17,13 @@ pub(in crate::config) struct Wanted {
 impl Config {
     /// Whether `HealNeediestFirst` would create a copy.
     #[must_use]
-    pub(crate) fn can_heal(&self) -> bool {
-        self.lacking().any(|mirror| self.place(mirror).is_some())
+    pub(super) fn can_heal(&self) -> bool {
+        self.old_lacking()
+            .any(|mirror| self.place(mirror).is_some())
     }
 
     /// Chooses the place for another copy of a mirror, on the node with the most free space.
-    pub(in crate::config) fn place(&self, id: MirrorId) -> Option<Wanted> {
+    pub(super) fn place(&self, id: MirrorId) -> Option<Wanted> {
         let mirror = self.mirrors.get(&id)?;
         let taken: VecSet<NodeId> = mirror
             .members
@@ -42,8 +44,7 @@ impl Config {
                 .map(|f| f.regions)
                 .sum::<u64>()
         };
-        let large =
-            |f: &layout::Free| f.regions * u64::from(REGION_BLOCKS) >= u64::from(mirror.blocks);
+        let large = |f: &Free| f.regions * u64::from(REGION_BLOCKS) >= u64::from(mirror.blocks);
         let fits = free
             .iter()
             .filter(|f| large(f) && !taken.contains(&f.node) && !has_copy(f.disk));
@@ -59,30 +60,34 @@ impl Config {
 
     /// Creates missing copies, as space permits. Returns whether it created any. If so, the caller
     /// must start `epoch`.
-    pub(in crate::config) fn heal(&mut self, epoch: Epoch) -> bool {
-        self.heal_in_order(self.lacking().collect(), epoch)
+    pub(in crate::config::legacy) fn heal(&mut self, epoch: Epoch) -> bool {
+        self.heal_in_order(self.old_lacking().collect(), epoch)
     }
 
     /// The mirrors that lack copies, those that lack the most first.
-    pub(in crate::config) fn neediest_first(&self) -> Vec<MirrorId> {
-        let mut order: Vec<MirrorId> = self.lacking().collect();
+    pub(in crate::config::legacy) fn neediest_first(&self) -> Vec<MirrorId> {
+        let mut order: Vec<MirrorId> = self.old_lacking().collect();
         order.sort_by_key(|id| {
             Reverse(
                 self.mirrors
                     .get(id)
-                    .map(|mirror| (self.lacks(mirror), mirror.blocks)),
+                    .map(|mirror| (self.old_lacks(mirror), mirror.blocks)),
             )
         });
         order
     }
 
-    pub(in crate::config) fn heal_in_order(&mut self, order: Vec<MirrorId>, epoch: Epoch) -> bool {
+    pub(super) fn heal_in_order(&mut self, order: Vec<MirrorId>, epoch: Epoch) -> bool {
         if self.is_planned() {
             return false;
         }
         let mut made = false;
         for id in order {
-            for _ in 0..self.mirrors.get(&id).map_or(0, |mirror| self.lacks(mirror)) {
+            for _ in 0..self
+                .mirrors
+                .get(&id)
+                .map_or(0, |mirror| self.old_lacks(mirror))
+            {
                 let Some(wanted) = self.place(id) else { break };
                 self.add_copy(wanted.mirror, wanted.disk, wanted.base, epoch);
                 made = true;
@@ -91,66 +96,32 @@ impl Config {
         made
     }
 
-    pub(in crate::config) fn heal_all(&mut self, order: Vec<MirrorId>) -> Applied {
+    pub(in crate::config::legacy) fn heal_all(&mut self, order: Vec<MirrorId>) {
         let next = self.epoch.next();
         if self.heal_in_order(order, next) {
             self.epoch = next;
         }
-        Applied::Ok
     }
 
-    /// The copies on the selected disks.
-    pub(in crate::config) fn copies_on(
-        &self,
-        on: impl Fn(DiskId) -> bool,
-    ) -> Vec<(MirrorId, DiskId)> {
-        let all = self
-            .mirrors
-            .iter()
-            .flat_map(|(id, m)| m.members.iter().map(move |m| (*id, m.disk)));
-        all.filter(|(_, disk)| on(*disk)).collect()
-    }
-
-    /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing
-    /// if there is no space.
-    pub(in crate::config) fn move_off(
+    /// Creates copies elsewhere for all copies on the disks that have just begun to leave, or
+    /// cancels that. The caller must discard the configuration after an error.
+    pub(in crate::config::legacy) fn move_copies(
         &mut self,
-        on: &VecSet<DiskId>,
+        before: &Config,
+        going: Drainee,
         leave: bool,
-    ) -> Result<(), String> {
-        let before = self.clone();
+    ) -> Result<(), Applied> {
         let next = self.epoch.next();
         if leave {
-            let is_out = |disk: DiskId| {
-                on.contains(&disk) && self.disks.get(&disk).is_some_and(|d| d.is_out())
-            };
-            if let Some((_, fs)) = self.only_on(is_out).first() {
-                return Err(format!(
-                    "a disk that is out has the only current copy of a part of file system {fs}"
-                ));
-            }
-
             self.heal(next);
-            let works = |disk: DiskId| before.disks.get(&disk).is_some_and(|d| !d.is_out());
-            let lacking: VecSet<MirrorId> = self.lacking().collect();
-            let stuck: Vec<_> = before
-                .copies_on(|disk| on.contains(&disk))
-                .into_iter()
-                .filter(|(m, disk)| lacking.contains(m) && works(*disk))
-                .collect();
-            if !stuck.is_empty() && !self.is_planned() {
-                let blocks: u64 = stuck
-                    .iter()
-                    .filter_map(|(m, _)| self.mirrors.get(m))
-                    .map(|m| u64::from(m.blocks))
-                    .sum();
-                *self = before;
-                return Err(format!(
-                    "there is no room for {} MiB of its copies on nodes that do not have them \
-                     already; add a node, or a disk to such a node, or run 'pulsar fs trim'{}",
-                    blocks / 256,
-                    self.zeroing_advice()
-                ));
+            let is_stuck = |copy: &Member| {
+                before.covers(going, copy.disk) && !before.disks[&copy.disk].is_out()
+            };
+            if self
+                .old_lacking()
+                .any(|id| before.mirrors[&id].members.iter().any(is_stuck))
+            {
+                return Err(refuse("the other nodes have no room for its copies"));
             }
         } else {
             self.drop_surplus();
@@ -165,11 +136,7 @@ impl Config {
 
     /// Drops surplus copies: those beyond the required number, and duplicates on the same node.
     /// They are left over when a disk's removal is cancelled.
-    pub(in crate::config) fn drop_surplus(&mut self) {
-        if self.is_planned() {
-            return;
-        }
-
+    pub(in crate::config::legacy) fn drop_surplus(&mut self) {
         let mut left = Vec::new();
         let ids: Vec<MirrorId> = self.mirrors.keys().copied().collect();
         for id in ids {
@@ -224,11 +191,7 @@ impl Config {
 
     /// Removes copies from leaving disks where the mirror has enough others. A leaving disk that is
     /// then empty leaves the cluster.
-    pub(in crate::config) fn shed(&mut self) {
-        if self.is_planned() {
-            return self.retire_empty();
-        }
-
+    pub(in crate::config::legacy) fn shed(&mut self) {
         let staying: VecSet<DiskId> = self
             .disks
             .keys()
@@ -250,7 +213,7 @@ impl Config {
         let good: Vec<usize> = self
             .mirrors
             .values()
-            .map(|mirror| self.count_copies(mirror, is_good))
+            .map(|mirror| self.old_count(mirror, is_good))
             .collect();
         let mut left: Vec<(DiskId, Waste)> = Vec::new();
 

@@ -12,7 +12,7 @@
 //!   So the balancing ends.
 
 use super::heal::Wanted;
-use crate::config::{Config, Level, Member, MemberState, Waste};
+use crate::config::{Config, Member, MemberState, Waste};
 use crate::ids::{MirrorId, REGION_BLOCKS};
 
 /// Gaps below this part of an average disk are not worth a move.
@@ -24,13 +24,7 @@ enum Step {
 }
 
 impl Config {
-    /// Whether the command `Balance` would change anything.
-    #[must_use]
-    pub(crate) fn can_balance(&self) -> bool {
-        self.next_step().is_some()
-    }
-
-    pub(in crate::config) fn balance(&mut self) {
+    pub(in crate::config::legacy) fn balance(&mut self) {
         match self.next_step() {
             Some(Step::Add(wanted)) => {
                 self.add_copy(wanted.mirror, wanted.disk, wanted.base, self.epoch.next())
@@ -42,8 +36,7 @@ impl Config {
     }
 
     fn next_step(&self) -> Option<Step> {
-        let pool = (self.level >= Level::POOL && !self.is_planned() && self.is_at_rest())
-            .then_some(&self.pool)?;
+        let pool = (!self.is_planned() && self.is_at_rest()).then_some(&self.pool)?;
         if let Some(mirror) = self
             .mirrors
             .keys()
@@ -52,7 +45,7 @@ impl Config {
             return Some(Step::Drop(*mirror));
         }
 
-        if pool.is_stopped || self.is_zeroing() || self.lacking().next().is_some() {
+        if pool.is_stopped || self.is_zeroing() || self.old_lacking().next().is_some() {
             return None;
         }
 
@@ -97,17 +90,17 @@ impl Config {
             .map(Step::Add)
     }
 
-    pub(in crate::config) fn has_surplus(&self, id: MirrorId) -> bool {
+    pub(super) fn has_surplus(&self, id: MirrorId) -> bool {
         self.mirrors.get(&id).is_some_and(|mirror| {
             let stays = |copy: &Member| self.stays(copy.disk);
             mirror.members.iter().filter(|copy| stays(copy)).count()
-                > self.count_copies(mirror, stays).min(self.wanted(mirror))
+                > self.old_count(mirror, stays).min(self.wanted(mirror))
         })
     }
 
     /// Drops one of two copies on the same node if there are such, so that the mirror keeps all its
     /// nodes.
-    pub(in crate::config) fn drop_worst_copy(&mut self, id: MirrorId) {
+    pub(super) fn drop_worst_copy(&mut self, id: MirrorId) {
         let worst = self
             .worse_sibling(id)
             .or_else(|| self.worst_copy(id))
