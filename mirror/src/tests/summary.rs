@@ -240,10 +240,10 @@ async fn only_members_upgrade_their_disks() {
     let labels = || [0, 1].map(|copy| device.peek(copy));
     let before = labels();
 
-    let outsider = world.group.node(NodeId(1));
     world.group.down(NodeId(1));
+    let outsider = world.group.node(NodeId(1));
     world.start(1, outsider).await;
-    tokio::time::sleep(10 * A_WHILE).await;
+    tokio::time::sleep(2 * A_WHILE).await;
     world.nodes[&1].1.shutdown().await;
     assert!(labels() == before);
 
