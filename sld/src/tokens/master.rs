@@ -921,17 +921,13 @@ mod tests {
             &mut out,
         );
         master.receive(me, request(Mode::Shared), &mut out);
-        assert_eq!(
-            out,
-            [(
-                other,
-                Msg::Revoke {
-                    object,
-                    seq: newer,
-                    keep: Some(Mode::Shared)
-                }
-            )]
-        );
+        let reader_waits = Msg::ReaderWaits { object, seq: newer };
+        let revoke = Msg::Revoke {
+            object,
+            seq: newer,
+            keep: Some(Mode::Shared),
+        };
+        assert_eq!(out, [(other, reader_waits), (other, revoke)]);
         master.check_invariants();
     }
 }

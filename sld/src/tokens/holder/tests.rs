@@ -61,7 +61,13 @@ fn tokens_asked_ahead_need_no_wait() {
         holder.check_invariants();
     }
 
-    assert!(holder.try_acquire(&wants) && out.events.is_empty());
+    assert!(holder.try_acquire(&wants));
+    let granted = wants.iter().map(|(object, _)| Event::Granted {
+        object: *object,
+        missed: None,
+    });
+    assert_eq!(std::mem::take(&mut out.events), Vec::from_iter(granted));
+
     // The holder releases an idle token as soon as another node wants it.
     for (object, mode) in &wants {
         holder.done(0, *object, *mode, &mut out);

@@ -621,7 +621,7 @@ mod tests {
             ..MODEL
         });
         eprintln!("{states} states");
-        assert!(states > 300);
+        assert!(states > 1_000);
     }
 
     #[test]
