@@ -83,7 +83,7 @@ impl Config {
     }
 
     /// The living daemons that restore without a record, each with a snapshot that it holds.
-    // For rc.4: a restore that has begun below `Level::GUARDS` shows only as such a hold.
+    // Window rc.4: a restore that has begun below `Level::GUARDS` shows only as such a hold.
     #[must_use]
     pub fn unrecorded_restores(&self, fs: FsId) -> VecSet<(Life, SnapshotPoint)> {
         let mut all = VecSet::new();

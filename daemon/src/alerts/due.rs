@@ -147,7 +147,7 @@ fn ends_among(
     ends
 }
 
-// For rc.4: it has announced each set as one problem, which ends only with its last member.
+// Window rc.4: it has announced each set as one problem, which ends only with its last member.
 fn lasts_in_members(set: &Problem, watch: &ProblemWatch) -> bool {
     let subject = &set.subject;
     let has_members = set.is_one_of_many() && !set.is(ProblemCode::SnapshotsPaused);

@@ -17,7 +17,8 @@ pub struct Wanted {
     pub sparse: bool,
 }
 
-/// A request that concerns fronts. An older daemon would ignore a further field of its requests.
+/// A request that concerns fronts.
+// Window rc.4: it would ignore a field for fronts in the other requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FrontOrder {

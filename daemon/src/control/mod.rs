@@ -139,8 +139,8 @@ pub enum Request {
         /// The device or file.
         path: PathBuf,
     },
-    /// Report the consequences of `DiskAdopt`. An older daemon would ignore a flag there, and adopt
-    /// the disk.
+    /// Report the consequences of `DiskAdopt`.
+    // Window rc.4: it would ignore a flag there, and adopt the disk.
     DiskAdoptDryRun {
         /// The device or file.
         path: PathBuf,
@@ -159,7 +159,7 @@ pub enum Request {
         /// Only report the consequences.
         dry_run: bool,
     },
-    /// Check that all nodes know classes. An older daemon would ignore the fields for them.
+    /// Wait until the nodes have reported the classes of their disks.
     KnowsClasses,
     /// Add, move or replace the fronts of disks.
     Fronts(disks::FrontOrder),
@@ -208,8 +208,8 @@ pub enum Request {
     Balance(TaskAction),
     /// Create a file system.
     Mkfs(MkfsOrder),
-    /// Create a file system that spreads its copies by this key. An older daemon would ignore a
-    /// field for that.
+    /// Create a file system that spreads its copies by this key.
+    // Window rc.4: it would ignore a field of `Mkfs` for that.
     MkfsWithSpread(MkfsOrder, String),
     /// Set labels of a node.
     NodeLabel {
@@ -231,8 +231,8 @@ pub enum Request {
         #[serde(default)]
         hidden_root: bool,
     },
-    /// Check that the daemon knows hidden roots, and the prefix in the source of a mount. Older
-    /// daemons answer with an error. A mount follows, so the daemon first cleans up after unmounts.
+    /// A mount follows, so clean up after unmounts.
+    // Window rc.4: it knows this request only by this name.
     KnowsHiddenRoots,
     /// Join the descriptor of /dev/fuse that comes with this request to the connection of an
     /// earlier mount, if there is one.

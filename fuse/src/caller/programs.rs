@@ -118,7 +118,7 @@ pub(crate) struct Actor {
 pub type IsService = Arc<dyn Fn(Option<&str>) -> bool + Send + Sync>;
 
 impl Actor {
-    /// Its program and its session. Older daemons knew only the session.
+    /// Its program and its session.
     pub(crate) fn programs(&self) -> impl Iterator<Item = Program> + use<> {
         self.session
             .map(|session| [self.program, session.into()])

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The handle of each file that an echo opens. Its RELEASE can reach an older daemon, which takes
+/// The handle of each file that an echo opens. Its RELEASE can reach the next daemon, which takes
 /// it for a reader's handle that is closed already.
 pub(crate) const HANDLE: FileHandle = FileHandle(1 << 63);
 /// Requests of threads in other process namespaces have this id too.

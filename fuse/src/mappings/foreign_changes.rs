@@ -102,7 +102,7 @@ impl ForeignChanges {
             }
         }
 
-        // An older daemon has noted only the time.
+        // Window rc.4: it passes on the files for which an earlier daemon has noted only the time.
         for &fact in facts {
             if let Fact::Stamp { node, changed } = fact {
                 let version = u64::MAX;

@@ -80,8 +80,7 @@ impl InheritedMount {
         saved_mount: SavedMount,
         unanswered: Vec<Unanswered>,
     ) -> io::Result<InheritedMount> {
-        // An older daemon also notes background work, which continues during the pause. No program
-        // relies on it.
+        // All that programs have written is durable, so no program relies on what is still pending.
         for fact in mount_state
             .facts()
             .into_iter()

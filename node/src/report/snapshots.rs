@@ -29,7 +29,8 @@ pub enum SnapshotOrder {
     },
     /// Set or pause the schedule. Its time of day stays.
     Schedule(Option<Schedule>),
-    /// Set the schedule with its time of day. An older daemon would ignore a field for that.
+    /// Set the schedule with its time of day.
+    // Window rc.4: it would ignore a field of `Schedule` for that.
     ScheduleAt(Schedule, TimeOfDay),
     /// Hold some, so that nothing deletes them.
     Hold {
@@ -45,7 +46,8 @@ pub enum SnapshotOrder {
         /// The name of the hold.
         tag: String,
     },
-    /// Take one of some directories. An older daemon would ignore a field for them in `Create`.
+    /// Take one of some directories.
+    // Window rc.4: it would ignore a field of `Create` for them.
     CreateScoped {
         /// Its name. Without one, it gets the time as its name.
         name: Option<String>,
@@ -70,7 +72,7 @@ pub enum SnapshotOrder {
 pub struct SnapshotList {
     /// See [`super::status::SCHEMA_VERSION`].
     pub schema_version: u32,
-    /// The date of the cluster, in seconds since 1970. `None` from an older daemon.
+    /// The date of the cluster, in seconds since 1970.
     #[serde(default)]
     pub now: Option<u64>,
     /// The snapshots, oldest first.

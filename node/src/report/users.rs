@@ -37,7 +37,8 @@ pub struct UserCensus {
     pub users: Vec<FileUser>,
     /// The nodes that have not answered.
     pub silent: Vec<String>,
-    /// For rc.4: the nodes that have the file system mounted, and could only tell their locks.
+    /// The nodes that have the file system mounted, and could only tell their locks.
+    // Window rc.4: it cannot tell who writes or runs a file.
     pub older: Vec<String>,
 }
 

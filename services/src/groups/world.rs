@@ -137,7 +137,7 @@ impl Record {
             history.nodes.retain(|other| *other != node);
             history.nodes.push(node);
             history.terms = history.terms.saturating_add(1);
-            // An older supervisor does not say whether it has served.
+            // A record from before 1.0 does not say whether its service has served.
             let is_known = self.progress.takes_care || self.progress.members.is_empty();
             if is_known && !self.progress.has_served && !history.failed_starts.contains(&node) {
                 history.failed_starts.push(node);

@@ -84,9 +84,9 @@ impl Fuse {
         let SetAttr { atime, mtime, .. } = changes;
         let mode = changes.mode.map(translate::permissions);
 
-        // When an executable changes owner or is truncated, the kernel sends an older daemon's
-        // mount a mode without its set-id bits. The mode may have changed since, so only those bits
-        // are cleared.
+        // When an executable changes owner or is truncated, a kernel without `KILLPRIV_V2` sends a
+        // mode without its set-id bits. The mode may have changed since, so only those bits are
+        // cleared.
         let along = mode.is_some() && (size.is_some() || uid.is_some() || gid.is_some());
         let exact = |time: Option<TimeOrNow>| matches!(time, Some(TimeOrNow::SpecificTime(_)));
         let exact_times = exact(atime) || exact(mtime);

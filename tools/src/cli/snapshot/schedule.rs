@@ -44,11 +44,7 @@ pub(in crate::cli) struct ScheduleArgs {
     #[arg(long)]
     delete_when_full: bool,
     /// Below 5 % of free space, pause the schedule but delete nothing. This is the default
-    #[arg(
-        long,
-        alias = "no-delete-when-full",
-        conflicts_with = "delete_when_full"
-    )]
+    #[arg(long, conflicts_with = "delete_when_full")]
     keep_when_full: bool,
     /// Pause the schedule. Its numbers and its snapshots stay
     #[arg(

@@ -174,7 +174,7 @@ fn a_refusal_precedes_the_first_directory() {
     run(&two_nodes(), TWO_DIRECTORIES);
 }
 
-// For rc.4: n2 and n3 keep the older version.
+// Window rc.4: n2 and n3 keep that release.
 #[test]
 #[ignore = "needs root, /dev/fuse and the history"]
 fn older_nodes_spare_a_restores_source() {
