@@ -14,6 +14,7 @@
 //! - [`history`] records the commands and the problems. `charts` samples the load and the space.
 //! - `problem_events` turns problems into events, `alerts` sends them, and `hooks` runs programs.
 //!   `crashes` notes a daemon that keeps crashing.
+//! - `small_files` saves the files of the state directory.
 //! - [`control`] is the protocol between the commands and the daemon, with the types of its orders.
 //! - [`settings`] reads and edits this node's settings.
 

@@ -7,12 +7,12 @@
 //! Excludes: what follows from a result (`node`).
 
 use crate::disks::power;
-use crate::small_files::SmallFiles;
+use cluster::BoxFuture;
 use linux::look::is_shortage;
 use node::Node;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -26,14 +26,18 @@ const RETRY: Duration = Duration::from_secs(1);
 const TRIAL_BYTES: usize = 4096;
 
 /// Makes trials until the node stops, and repeats the failed writes with each one.
-pub(crate) async fn follow(node: Weak<Node>, state_dir: PathBuf, files: Arc<SmallFiles>) {
+pub(crate) async fn follow(
+    node: Weak<Node>,
+    state_dir: PathBuf,
+    repeat_failed_writes: impl Fn() -> BoxFuture<'static, ()>,
+) {
     let mut next_trial = Instant::now();
     while let Some(node) = node.upgrade() {
         let has_failed = node.save_failure().is_some();
         if has_failed || Instant::now() >= next_trial {
             if has_failed || !would_wake_a_disk(&node, &state_dir).await {
                 node.try_saving().await;
-                files.repeat_failed().await;
+                repeat_failed_writes().await;
             }
             next_trial = Instant::now() + TRIAL_EVERY;
         }

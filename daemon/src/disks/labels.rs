@@ -4,7 +4,6 @@
 //! The record is in the state directory, in `disks.json`. The settings belong to the administrator,
 //! and other programs may write them.
 
-use crate::small_files::SmallFiles;
 use cluster::config::Config;
 use mirror::format::halves::{BackLabel, FrontId, Half};
 use mirror::format::{DISK_BLOCKS_MIN, OpenError, read_label};
@@ -17,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-const FILE: &str = "disks.json";
+pub(crate) const FILE: &str = "disks.json";
 /// The timeout for reading one label, so that an unrelated device cannot stall the search.
 const READ_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long opening a device may take.
@@ -91,17 +90,14 @@ pub(crate) struct UnsavedLabels {
 }
 
 impl UnsavedLabels {
-    /// Lets the store report the failure, and repeat the write until it succeeds.
-    pub(crate) async fn keep_trying(self, files: Arc<SmallFiles>, state_dir: PathBuf) {
-        let saving = files.save_with(FILE, move |file| {
-            let _recording = RECORDING.lock();
-            file.write(&self.merged(&state_dir).to_json()?)
-        });
-        saving.await;
-    }
-
-    /// Keeps the entries that a command has changed since the start.
-    fn merged(&self, state_dir: &Path) -> Labels {
+    /// Passes the record to `write`. It keeps the entries that a command has changed since the
+    /// start.
+    pub(crate) fn save(
+        &self,
+        state_dir: &Path,
+        write: impl FnOnce(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let _recording = RECORDING.lock();
         let mut labels = Labels::load(state_dir);
         for (path, uuid) in &self.found.0 {
             let current = labels.of(path);
@@ -109,7 +105,7 @@ impl UnsavedLabels {
                 labels.set(path, *uuid);
             }
         }
-        labels
+        write(&labels.to_json()?)
     }
 }
 

@@ -8,9 +8,9 @@ use crate::charts::Charts;
 use crate::cold_start::RunNoteFile;
 use crate::commands::{Commands, Volumes, consent};
 use crate::control::server::Server;
-use crate::disks::backing;
 use crate::disks::open::{Opened, open_all};
 use crate::disks::ssds::Ssds;
+use crate::disks::{backing, labels};
 use crate::fullness::SnapshotSpace;
 use crate::history::History;
 use crate::hooks::HookTroubles;
@@ -138,22 +138,15 @@ pub(super) async fn start(
     keep_up(&node, &settings, &running, ssds.clone(), files.clone());
     let cluster = running.identity.cluster;
     tokio::task::block_in_place(|| crashes::follow(&node, &settings, cluster, has_crashed));
-    let mounts = Mounts::new(
-        node.clone(),
-        &settings,
-        &running.identity,
-        fd_keepers,
-        files,
-    );
+    let identity = &running.identity;
+    let mounts = Mounts::new(node.clone(), &settings, identity, fd_keepers, files);
     let machine = machine(&node, &mounts, &settings, listen.ip(), sockets);
     let commands = commands(&node, mounts, config, &settings, &running, machine, ssds);
     run_hooks(&commands, &running);
 
     let server = Server::bind(&settings.control)?;
     let stopped = commands.stop.subscribe();
-    node.spawn(commands.history.clone().keep());
-    node.spawn(commands.charts.clone().keep());
-    monitor::start(&commands, &settings);
+    start_monitoring(&commands, &settings);
     announce_start(&node, commit);
     if let Some(text) = failed_handover {
         commands.mounts.note_failed_handover(text);
@@ -204,6 +197,12 @@ async fn refuse_older_cluster(state: &StateDir, listen: SocketAddr) -> Outcome<(
     let checked = node::upgrade::check_programs(&*transport, &visit.config).await;
     transport.shutdown().await;
     checked
+}
+
+fn start_monitoring(commands: &Arc<Commands>, settings: &Settings) {
+    commands.node.spawn(commands.history.clone().keep());
+    commands.node.spawn(commands.charts.clone().keep());
+    monitor::start(commands, settings);
 }
 
 /// Starts the tasks that follow the cluster's configuration.
@@ -388,8 +387,11 @@ async fn start_node(
     }
     crate::disks::late::open_in_background(opened.late, &node, settings, &opened.ssds);
 
-    if let Some(labels) = opened.unsaved_labels {
-        node.spawn(labels.keep_trying(files.clone(), settings.state_dir.clone()));
+    if let Some(unsaved) = opened.unsaved_labels {
+        let state_dir = settings.state_dir.clone();
+        node.spawn(files.clone().save_with(labels::FILE, move |file| {
+            unsaved.save(&state_dir, |json| file.write(json))
+        }));
     }
 
     for text in opened.moved {
@@ -432,7 +434,7 @@ fn keep_up(
     node.spawn(system_disk::follow(
         Arc::downgrade(node),
         settings.state_dir.clone(),
-        files,
+        move || Box::pin(files.clone().repeat_failed()),
     ));
     let mount_points = crate::mounts::mount_points::MountPoints::of(&settings.state_dir);
     node.spawn(mount_points.follow_fstab(Arc::downgrade(node)));

@@ -1,7 +1,7 @@
 //! Saves the small files of the state directory, on a system disk that may be full, fail or hang.
 //!
-//! A [`SmallFile`] can have a *copy* in the spare directory. That usually lies in memory, and serves
-//! the next daemon until the machine restarts. The file's policy says who waits for a write:
+//! A [`SmallFile`] can have a *copy* in the spare directory. That usually lies in memory, and
+//! serves the next daemon until the machine restarts. The file's policy says who waits:
 //!
 //! | policy | the caller | after a failure |
 //! |---|---|---|
@@ -141,7 +141,7 @@ impl SmallFiles {
     }
 
     /// Repeats the writes that have failed, unless later ones have replaced them.
-    pub(crate) async fn repeat_failed(self: &Arc<Self>) {
+    pub(crate) async fn repeat_failed(self: Arc<Self>) {
         let files = self.files.lock().clone();
         for (save, file) in files {
             // If the turn is taken, a newer write is under way.
@@ -197,7 +197,7 @@ mod tests {
 
         std::fs::create_dir(&state_dir).unwrap();
         files.clone().save("b", b"new".into()).await;
-        files.repeat_failed().await;
+        files.clone().repeat_failed().await;
         for name in ["a", "b"] {
             assert_eq!(std::fs::read(state_dir.join(name)).unwrap(), b"new");
         }

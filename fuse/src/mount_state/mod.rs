@@ -1212,7 +1212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_from_before_1_0_is_refused() {
+    fn an_ancient_greeting_is_refused() {
         let mount_state = MountState::create().unwrap();
         assert!(mount_state.check_age().is_ok());
         mount_state.add([kind::GREETED_BEFORE_1_0, 7, 31, 0, 0]);

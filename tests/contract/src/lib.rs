@@ -1,8 +1,8 @@
 //! What 1.x promises to scripts, to other nodes and to stored data, as lists of facts.
 //!
 //! A list has one fact on each line. The folder of a release holds the facts that this release has
-//! added, and `next` holds those that no release has yet. `ended` names the facts that only programs
-//! from before the last release needed.
+//! added, and `next` holds those that no release has yet. `ended` names the facts that only
+//! programs from before the last release needed.
 //!
 //! Invariant: nothing here removes a line, or writes into the folder of a release.
 
