@@ -133,6 +133,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::questions::GrantsReply",
     "node::questions::Heard",
     "node::questions::HistoryReply",
+    "node::questions::ProgramLevel",
     "node::questions::HoldersReply",
     "node::questions::LoadReply",
     "node::questions::LocksReply",
