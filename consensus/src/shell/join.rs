@@ -64,12 +64,6 @@ pub enum JoinError {
     /// The cluster refused the join.
     #[error("the cluster refused: {0}")]
     Refused(String),
-    /// The cluster runs below [`Level::FLOOR`].
-    #[error(
-        "a release older than 1.0.0-rc.4 still holds the cluster back, and this version cannot \
-         join it. Either upgrade all nodes to 1.0.0-rc.4 first, or upgrade with all nodes stopped"
-    )]
-    OlderCluster,
     /// The answer does not fit the request.
     #[error("a node sent an unexpected answer; check that it runs the same version")]
     Unexpected,
@@ -400,7 +394,6 @@ pub async fn join_as(
     claim: Option<&Succession>,
 ) -> Result<NodeId, JoinError> {
     let new = NewState::prepare(dir)?;
-    refuse_older_cluster(token).await?;
     let key = NodeKey::create()?;
     let request = (
         Request {
@@ -412,7 +405,8 @@ pub async fn join_as(
         claim,
     );
 
-    let Answer::Welcome(welcome) = ask_any(token, &request).await? else {
+    let answer = ask_any(token, |member| ask_to_join(token, member, &request)).await?;
+    let Answer::Welcome(welcome) = answer else {
         return Err(JoinError::Unexpected);
     };
     let Welcome {
@@ -446,13 +440,22 @@ pub async fn join_as(
     Ok(node)
 }
 
-/// An older cluster would admit this machine, whose daemon then could not start. The join itself
-/// meets and reports each other failure.
-async fn refuse_older_cluster(token: &JoinToken) -> Result<(), JoinError> {
-    match tokio::time::timeout(DIAL_TIME, fetch_config(token)).await {
-        Ok(Ok(config)) if config.level < Level::FLOOR => Err(JoinError::OlderCluster),
-        _ => Ok(()),
+/// Asks for the level first. An older cluster would admit this machine, whose daemon then could not
+/// start.
+async fn ask_to_join(
+    token: &JoinToken,
+    member: &Contact,
+    request: &impl Serialize,
+) -> Result<Answer, String> {
+    if let Answer::Config(mut config, sections) = ask(token, member, &()).await?
+        && config.read_sections(&sections).is_ok()
+        && config.level < Level::FLOOR
+    {
+        let why = "a release older than 1.0.0-rc.4 still holds it back. Either upgrade all nodes \
+                   to 1.0.0-rc.4 first, or upgrade with all nodes stopped";
+        return Ok(Answer::Refused(why.into()));
     }
+    ask(token, member, request).await
 }
 
 /// Asks for the current configuration. Changes nothing.
@@ -460,7 +463,8 @@ async fn refuse_older_cluster(token: &JoinToken) -> Result<(), JoinError> {
 /// # Errors
 /// If no member of the majority can be reached, or it refuses.
 pub async fn fetch_config(token: &JoinToken) -> Result<Config, JoinError> {
-    let Answer::Config(mut config, sections) = ask_any(token, &()).await? else {
+    let answer = ask_any(token, |member| ask(token, member, &())).await?;
+    let Answer::Config(mut config, sections) = answer else {
         return Err(JoinError::Unexpected);
     };
     config
@@ -470,11 +474,14 @@ pub async fn fetch_config(token: &JoinToken) -> Result<Config, JoinError> {
 }
 
 /// Asks the members that the token names, until one answers.
-async fn ask_any(token: &JoinToken, request: &impl Serialize) -> Result<Answer, JoinError> {
+async fn ask_any<'a, F: Future<Output = Result<Answer, String>>>(
+    token: &'a JoinToken,
+    ask_one: impl Fn(&'a Contact) -> F,
+) -> Result<Answer, JoinError> {
     let mut tried = Vec::new();
     for member in &token.members {
         let at = &member.addr;
-        match tokio::time::timeout(JOIN_TIME, ask(token, member, request)).await {
+        match tokio::time::timeout(JOIN_TIME, ask_one(member)).await {
             Ok(Ok(Answer::Refused(why))) => return Err(JoinError::Refused(why)),
             Ok(Ok(Answer::CutOff)) => tried.push(format!("{at}: it reaches no majority")),
             Ok(Ok(answer)) => return Ok(answer),
