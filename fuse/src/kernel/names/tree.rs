@@ -321,6 +321,16 @@ impl Tree {
         }
     }
 
+    /// Lets a thread pass that something else has delayed, unless a check runs.
+    pub(crate) fn try_to_pass(&mut self, now: Instant, parent: u64) -> bool {
+        match self.parents.get_mut(&parent) {
+            Some(Parent { check: Some(_), .. }) => return false,
+            Some(within) => within.passed = Some(now),
+            None => {}
+        }
+        true
+    }
+
     pub(crate) fn passed(&self, parent: u64) -> Option<Instant> {
         self.parents.get(&parent)?.passed
     }

@@ -19,7 +19,7 @@ use crate::caller::{Occupied, Thread};
 use crate::kernel::cached::naming::Place;
 use crate::kernel::names::departures::Crossing;
 use crate::kernel::names::tree::Suspicion;
-use crate::kernel::names::{Check, Event, Name, NameBarrier, Target};
+use crate::kernel::names::{Check, Event, LATE, Name, NameBarrier, Target};
 use crate::mount::hidden_names::{CHILD, OLD_CHILD};
 use crate::requests::context::Context;
 use fs::{Attributes, FsError};
@@ -45,9 +45,20 @@ pub(super) enum Kept {
 impl Context {
     /// Returns when the thread can use no wrong name in a directory, and drop no directory in use.
     pub(crate) async fn pass_barriers(self: &Arc<Self>, thread: u32, directory: INodeNo) {
-        // The moves come first, because the name barrier drops the names of removed directories.
-        self.await_moves(thread, directory).await;
-        self.pass_name_barrier(thread, directory).await;
+        loop {
+            // The moves come first, because the name barrier drops the names of removed
+            // directories.
+            self.await_moves(thread, directory).await;
+            let let_through = Instant::now();
+            self.pass_name_barrier(thread, directory).await;
+
+            // A move that has begun since then does not expect a thread that comes this late.
+            let now = Instant::now();
+            let is_punctual = now - let_through < LATE / 4;
+            if is_punctual || self.cache.names().tree.try_to_pass(now, directory.0) {
+                return;
+            }
+        }
     }
 
     /// Returns when no directory in use has a wrong name in this one.
