@@ -107,8 +107,8 @@ fn open(inode: Inode, kind: LockKind, mount: PrivateMount) -> io::Result<Proxy> 
     })
 }
 
-/// Returns when another daemon serves the mount, or no program could take a lock that a proxy holds.
-/// Without proxies, it returns at once.
+/// Returns when another daemon serves the mount, or no program could take a lock that a proxy
+/// holds. Without proxies, it returns at once.
 pub(super) fn await_next_daemon() {
     let mut opener = None;
     loop {

@@ -215,7 +215,7 @@ impl Context {
             return;
         };
 
-        // Nobody asks about a parked name, but a late reply could still put its directory elsewhere.
+        // Nobody asks about a parked name, but a late reply could still move its directory.
         if !is_parked(place.1) {
             sleep_until(passed + LATE).await;
         }

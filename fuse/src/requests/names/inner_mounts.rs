@@ -174,7 +174,8 @@ impl Context {
     }
 
     /// Records the directories on the way to each mount and working directory, unless the previous
-    /// daemon has passed them on. That of version 1.0.0-rc.4 does not.
+    /// daemon has passed them on.
+    // Window rc.4: its daemon passes none on.
     pub(crate) fn learn_links(self: &Arc<Self>) {
         if self.pinned.is_some() || !self.cache.names().tree.is_empty() {
             return;
