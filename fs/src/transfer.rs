@@ -3,8 +3,8 @@
 //! - `changes` finds the names and bytes that differ, without a walk of the tree.
 //! - `emit` orders them, so that a receiver needs no table of inodes. The same snapshots always
 //!   give the same steps. It also mends and compares a copy.
-//! - `record` has the frames, and `step` their contents. Stored streams can also have the records of
-//!   version 1.
+//! - `record` has the frames, and `step` their contents. Stored streams can also have the records
+//!   of version 1.
 //! - `receive` applies a stream.
 
 mod changes;

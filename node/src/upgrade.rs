@@ -4,7 +4,7 @@
 //! a majority. The commands stop an older program that returns later.
 //!
 //! Invariants:
-//! - A node that hears an older program raises nothing and ends, so a running cluster keeps working.
+//! - A node that hears an older program raises nothing and ends, so that cluster keeps working.
 //! - The nodes that have shown their programs can elect a leader after the rise.
 //!
 //! Excludes: that no node becomes a member below the floor (`consensus`), and the next level

@@ -78,7 +78,7 @@ impl<'a> RepairedFiles<'a> {
 
     async fn record(&mut self, paths: BTreeMap<Ino, Option<String>>) {
         let config = self.node.config();
-        // Window rc.4: it would call a record with this cause unreadable. The events name the files.
+        // Window rc.4: it would call a record with this cause unreadable. Events name the files.
         if paths.is_empty() || config.level < Level::GUARDS {
             return;
         }
