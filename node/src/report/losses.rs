@@ -82,12 +82,11 @@ pub struct Loss {
     /// The programs whose calls the mounts refuse.
     #[serde(rename = "barred")]
     pub blocked: Vec<BlockedProgram>,
-    /// Whether the files have lost locks, and no data. This is no cause of its own, because older
-    /// daemons would take that for damage of the record.
+    /// Whether the files have lost locks, and no data.
     #[serde(default)]
     pub of_locks: bool,
     /// Whether a revert has dropped the changes or the locks of this node's programs. The cause is
-    /// that of the revert, which older daemons know.
+    /// that of the revert.
     #[serde(default)]
     pub by_revert: bool,
     /// Whether the locks are lost only because another node cannot tell what it has had. Pulsar
@@ -135,7 +134,7 @@ pub enum BlockReason {
     SpoiledFile,
     /// It has lost a lock.
     LostLock,
-    /// A loss has undone one of its calls. Older daemons know only this reason.
+    /// A loss has undone one of its calls. This also stands for the reasons of a newer daemon.
     #[default]
     #[serde(other)]
     UndoneChange,

@@ -550,7 +550,7 @@ pub struct Status {
     pub dirty_bytes: u64,
     /// Bytes in the block cache of this node.
     pub cached_bytes: u64,
-    /// Bytes to which the cache of one file system may grow at present; 0 from an older daemon.
+    /// Bytes to which the cache of one file system may grow at present.
     #[serde(default)]
     pub cache_limit_bytes: u64,
     /// Bytes in the tag caches of this node's disks.

@@ -172,7 +172,7 @@ pub struct TargetReport {
     /// Its exclusions.
     #[serde(default)]
     pub exclude: Exclusions,
-    /// Whether the directory can take a copy. Older versions do not tell.
+    /// Whether the directory can take a copy.
     #[serde(default)]
     pub place: Option<super::replicas::PlaceReport>,
     /// Whether the receiver takes `--every-s` and `--preview`, and keeps what a stream replaces in

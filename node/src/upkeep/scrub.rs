@@ -1,7 +1,7 @@
 //! Scrubs the disks: on request, and periodically.
 //!
 //! Each disk records its own scrubs. A file in the state directory dates the first scrub of a disk
-//! without a record. Older programs keep their schedule in that file.
+//! without a record. Earlier releases have kept their schedule in that file.
 
 use crate::clocks::date::is_in_future;
 use crate::clocks::timers::Timed;

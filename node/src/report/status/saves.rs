@@ -4,8 +4,7 @@ use super::{Facts, Problem, ProblemCode, Severity, Status, answer, node_name, vo
 use cluster::{Config, NodeId, VecMap, VecSet};
 use consensus::raft::Quorum;
 
-/// The place that `no_room` names if the store of a node waits for space. Older daemons report
-/// nothing else.
+/// The place that `no_room` names if the store of a node waits for space.
 pub(crate) const STATE_DIRECTORY: &str = "the state directory";
 
 const SOLVE_FIRST: &str = "solve cannot_save or no_room first, or start the voters that are down: \
@@ -128,7 +127,6 @@ mod tests {
         assert_eq!(status.problems[0].code_name(), "cannot_save");
     }
 
-    /// An older daemon reports only the place that is full.
     #[test]
     fn a_full_data_disk_costs_no_vote() {
         for (place, answer) in [
