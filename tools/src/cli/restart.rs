@@ -13,6 +13,9 @@ use node::report::answer::{Answer, ProbeScope};
 use std::time::Duration;
 
 const KEEPS_RUNNING: &str = "pulsard keeps running";
+/// After an obstacle, the program at the daemon's path is a danger.
+const KEEPS_RUNNING_OLD: &str = "pulsard keeps running. If this version is installed already, put \
+                                 the previous one back, because the next start would use this one";
 const POLL: Duration = Duration::from_millis(20);
 /// The new daemon may wait for other nodes that restart, and then for the proof of its locks.
 pub(super) const RESUME_TIME_MAX: Duration = Duration::from_secs(150);
@@ -39,7 +42,7 @@ pub(super) fn replace_daemon(place: &DaemonChoice, client: &Client) -> Outcome<b
     if let Ok(settings) = Settings::load(&place.config_file())
         && let Some(survivors @ Obstacle::Survivors(_)) = Obstacle::find(&settings)?
     {
-        return Err(survivors.refusal(KEEPS_RUNNING));
+        return Err(survivors.refusal(KEEPS_RUNNING_OLD));
     }
 
     probes::check(client, ProbeScope::Stop, Consent { yes: true })?;
@@ -70,7 +73,7 @@ fn explain(refusal: Failure) -> Failure {
         _ => Obstacle::behind(&refusal.message),
     };
     match obstacle {
-        Some(obstacle) => obstacle.refusal(KEEPS_RUNNING),
+        Some(obstacle) => obstacle.refusal(KEEPS_RUNNING_OLD),
         None => Failure::new(format!("{refusal}\n{KEEPS_RUNNING}")),
     }
 }

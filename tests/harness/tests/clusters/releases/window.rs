@@ -45,6 +45,7 @@ fn assert_all_refuse(cluster: &RealCluster, installed: &Path, old: &str, why: &s
     let daemons = cluster.daemons();
     install(installed, &today);
     refused(cluster, 1, &["restart"], why);
+    refused(cluster, 1, &["restart"], "put the previous one back");
     assert_eq!(cluster.daemons(), daemons);
     install(installed, old);
     write_synced(&cluster.mount(1).join("file"), b"still served");
