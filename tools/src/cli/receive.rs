@@ -241,8 +241,14 @@ fn print_state(dir: &Path, state: &TargetState) {
             let whole = whole
                 .map(|current| format!(" beside the whole {}", name(&current.name)))
                 .unwrap_or_default();
+            // Window rc.4: its `send` writes version 1 by default, and no later one can.
+            let sender = if partial.version == 1 {
+                " of 1.0.0-rc.4, or drop it with 'pulsar receive --drop'"
+            } else {
+                ""
+            };
             say!(
-                "{dir} has a part of {}{whole}; continue with '{}'",
+                "{dir} has a part of {}{whole}; continue with '{}'{sender}",
                 name(&partial.subject.to.name),
                 name(&partial.command())
             );

@@ -164,7 +164,9 @@ echo more >>n1/link; pulsar replicate run dev; same n1 b/n1; pulsar replicate ve
 old replicate promote dev --yes; pulsar replicate remove dev "b:$PWD/b/n1"; echo new >b/n1/e/new
 old replicate add dev "a:$PWD/n1" --every 1h --ssh "$PWD/ssh"; old replicate run dev "a:$PWD/n1" --force --yes
 same b/n1 n1; old replicate verify dev
-old snapshot create dev@c; old send dev@c | pulsar receive back
+old snapshot create dev@c; old send dev@c | head -c 1200000 | refused '--resume' pulsar receive part
+pulsar receive part --state | grep 'of 1.0.0-rc.4, or drop it'
+old send dev@c | pulsar receive back
 mv b/n1/e b/n1/f; old snapshot create dev@d; old send dev@d --from c | pulsar receive back; same b/n1 back
 "#;
 
