@@ -409,6 +409,9 @@ fn with_target<T>(
 ) -> Outcome<T> {
     let site = Site::of(place, dir)?;
     let known_revert = site.as_ref().map(Site::last_revert).transpose()?;
+    let has_reverted = || -> Outcome<bool> {
+        Ok(site.as_ref().map(Site::last_revert).transpose()? > known_revert)
+    };
     let sync = |root: &OwnedFd| {
         let Some(site) = &site else {
             return Ok(rustix::fs::syncfs(root)?);
@@ -416,9 +419,7 @@ fn with_target<T>(
         let synced = site.sync(root);
 
         // A revert undoes durable changes too, so the receiver must not store its position.
-        if let Some(known) = known_revert
-            && site.last_revert().map_err(std::io::Error::other)? > known
-        {
+        if has_reverted().map_err(std::io::Error::other)? {
             return Err(std::io::Error::other(sld::DiskError::Reverted));
         }
         synced
@@ -437,7 +438,13 @@ fn with_target<T>(
     {
         target.state.known_revert = known.0;
     }
-    work(site.as_ref(), &mut target)
+
+    // A revert breaks the open files, whose errors do not name it.
+    let result = work(site.as_ref(), &mut target);
+    if result.is_err() && matches!(has_reverted(), Ok(true)) {
+        bail!("{}", sld::DiskError::Reverted);
+    }
+    result
 }
 
 /// Runs the last step of a stream that has arrived, and returns the name of its snapshot.
