@@ -27,6 +27,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const STANDSTILL: Duration = Duration::from_secs(5);
 /// A daemon learns of an `umount` only after it has returned, and after the echoes that still run.
 pub(super) const UNMOUNT_LAG: Duration = Duration::from_secs(1);
+/// On a busy machine that takes several times as long.
+const UNMOUNT_LAGS_MAX: u32 = 3;
 
 /// The options of a command.
 #[derive(Clone, Copy, Debug, Default)]
@@ -333,11 +335,7 @@ impl Node {
     }
 
     pub(crate) async fn require_unmounted(&self, name: &str) -> Outcome<()> {
-        let mut mounted = self.mounted(|_, fs| fs == name).await?;
-        if !mounted.is_empty() {
-            tokio::time::sleep(UNMOUNT_LAG).await;
-            mounted = self.mounted(|_, fs| fs == name).await?;
-        }
+        let mounted = self.mounted(|_, fs| fs == name).await?;
         if !mounted.is_empty() {
             bail!("{name} is in use: unmount {} first", mounted.join(", "));
         }
@@ -381,11 +379,12 @@ impl Node {
         &self,
         is_meant: impl Fn(&str, &str) -> bool,
     ) -> Outcome<Vec<String>> {
-        if self.mounted_now(&is_meant).await?.is_empty() {
-            return Ok(Vec::new());
+        for _ in 0..UNMOUNT_LAGS_MAX {
+            if self.mounted_now(&is_meant).await?.is_empty() {
+                return Ok(Vec::new());
+            }
+            tokio::time::sleep(UNMOUNT_LAG).await;
         }
-        // A daemon learns of an unmount only after `umount` has returned.
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
         self.mounted_now(&is_meant).await
     }
 
