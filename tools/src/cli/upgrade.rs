@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// The only release that upgrades node by node.
 const LAST_RELEASE: &str = "1.0.0-rc.4";
+/// The releases before it whose status names their version.
+const OLDER_CANDIDATES: [&str; 3] = ["1.0.0-rc.1", "1.0.0-rc.2", "1.0.0-rc.3"];
 /// The status can wait for nodes that have just failed.
 const STATUS_TIME_MAX: Duration = Duration::from_secs(20);
 /// Daemons up to the last release say this if the installed program has declined their hand-over.
@@ -42,8 +44,6 @@ impl Obstacle {
         }
 
         let status = status_of(settings);
-        // Window rc.4: its status names no level, but has the healing from level 14 on.
-        let is_older = |status: &Status| status.current && status.healing.is_none();
         if status.as_deref().is_some_and(is_older) {
             return Ok(Some(Obstacle::OlderCluster));
         }
@@ -89,6 +89,15 @@ impl Obstacle {
         };
         Failure::new(format!("{text}\n{outcome}"))
     }
+}
+
+/// Whether a daemon, or its cluster, has not reached the last release.
+// Window rc.4: its status names no level, but a member's has the healing from level 14 on.
+fn is_older(status: &Status) -> bool {
+    let own = status.nodes.iter().find(|node| node.name == status.node);
+    let version = own.and_then(|node| node.build.version.as_deref());
+    let is_older_daemon = version.is_some_and(|version| OLDER_CANDIDATES.contains(&version));
+    is_older_daemon || status.current && status.healing.is_none()
 }
 
 /// False also if this process cannot tell, because that costs only a further question.
