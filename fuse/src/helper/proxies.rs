@@ -56,8 +56,12 @@ impl Helper {
 /// The programs that have taken the locks on a directory in this kernel, without the proxy.
 pub(crate) fn lockers(flocks: &Flocks, device: linux::Device, number: u64) -> Vec<Thread> {
     let mut takers = flocks.takers(device, number);
-    takers.retain(|taker| taker.program().as_deref() != Some(NAME));
+    takers.retain(|taker| !is_helper(*taker));
     takers
+}
+
+fn is_helper(process: Thread) -> bool {
+    process.program().as_deref() == Some(NAME)
 }
 
 /// This runs in the process.
@@ -134,17 +138,16 @@ pub(super) fn await_next_daemon() {
     }
 }
 
-/// Another process that has a directory with a proxy open. The search begins with the last such
+/// A program that has a directory with a proxy open. The search begins with the last such
 /// one, because a stop can last for days.
 fn find_opener(last: Option<Thread>) -> io::Result<Option<Thread>> {
     let directories = BTreeSet::from_iter(PROXIES.lock().values().map(|proxy| proxy.seen_as));
     let numbers = BTreeSet::from_iter(directories.iter().map(|(number, _)| *number));
 
-    let others = procfs::processes()?.into_iter().map(Thread);
-    let others = others.filter(|process| process.0 != std::process::id());
-    for process in last.into_iter().chain(others) {
+    let all = procfs::processes()?.into_iter().map(Thread);
+    for process in last.into_iter().chain(all) {
         let open = process.open_among(&numbers)?;
-        if open.iter().any(|file| directories.contains(file)) {
+        if open.iter().any(|file| directories.contains(file)) && !is_helper(process) {
             return Ok(Some(process));
         }
     }
