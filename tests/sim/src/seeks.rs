@@ -158,59 +158,60 @@ fn large_directories_are_read_in_passes() {
     });
 }
 
-#[test]
-fn old_snapshots_cost_a_change_little() {
+/// The reads with which a comparison, a restore and a deletion handle one changed block of a file
+/// that has this many older snapshots.
+fn reads_for_a_change(snapshots: usize) -> Vec<u64> {
     const BLOCKS: u64 = 2048;
+    let mut reads = Vec::new();
     with_site(None, async |site| {
         let image = site.make("image").await?;
         site.write(image, 0, BLOCKS * BLOCK).await?;
         let mut random = Prng::new(1);
-
-        let mut costs = Vec::new();
-        for further in [3, 27] {
-            for _ in 0..further {
-                site.snapshot().await;
-                for _ in 0..200 {
-                    site.write(image, random.below(BLOCKS) * BLOCK, BLOCK)
-                        .await?;
-                }
-            }
-
-            let from = site.snapshot().await;
-            site.write(image, BLOCKS / 2 * BLOCK, BLOCK).await?;
-            let to = site.snapshot().await;
-            let compare = async |site: &Site| {
-                site.fs()
-                    .diff(&from, &to, &Scope::default(), &mut |_, _, _| {})
-                    .await
-            };
-            let restore = async |site: &Site| {
-                let fs = site.fs();
-                let scope = Scope::default();
-                let plan = fs
-                    .plan_restore((&from, &to), &scope, Means::default(), &mut |_, _, _| {})
+        for _ in 0..snapshots {
+            site.snapshot().await;
+            for _ in 0..200 {
+                site.write(image, random.below(BLOCKS) * BLOCK, BLOCK)
                     .await?;
-                assert_eq!(plan.counts.modified, 1);
-                fs.restore(&plan, &|| true, &mut |_, _, _| {}).await
-            };
-            costs.push([
-                site.cold(compare).await?.reads,
-                site.cold(restore).await?.reads,
-                site.cold(async |site| site.delete(&from).await)
-                    .await?
-                    .reads,
-            ]);
-
-            let count = async |site: &Site| site.fs().held(&mut |_, _, _| {}).await;
-            let counting = site.cold(count).await?;
-            assert!(counting.seeks < 20, "{counting:?}");
+            }
         }
 
-        for (few, many) in costs[0].into_iter().zip(costs[1]) {
-            assert!(many <= 2 * few, "{costs:?}");
-        }
+        let from = site.snapshot().await;
+        site.write(image, BLOCKS / 2 * BLOCK, BLOCK).await?;
+        let to = site.snapshot().await;
+        let compare = async |site: &Site| {
+            site.fs()
+                .diff(&from, &to, &Scope::default(), &mut |_, _, _| {})
+                .await
+        };
+        let restore = async |site: &Site| {
+            let fs = site.fs();
+            let scope = Scope::default();
+            let plan = fs
+                .plan_restore((&from, &to), &scope, Means::default(), &mut |_, _, _| {})
+                .await?;
+            assert_eq!(plan.counts.modified, 1);
+            fs.restore(&plan, &|| true, &mut |_, _, _| {}).await
+        };
+        let delete = async |site: &Site| site.delete(&from).await;
+        reads.push(site.cold(compare).await?.reads);
+        reads.push(site.cold(restore).await?.reads);
+        reads.push(site.cold(delete).await?.reads);
+
+        let count = async |site: &Site| site.fs().held(&mut |_, _, _| {}).await;
+        let counting = site.cold(count).await?;
+        assert!(counting.seeks < 20, "{counting:?}");
         Ok(())
     });
+    reads
+}
+
+/// Each count gets a file of its own, because the second restore of a file reads its whole history.
+#[test]
+fn old_snapshots_cost_a_change_little() {
+    let costs = [3, 30].map(reads_for_a_change);
+    for (few, many) in costs[0].iter().zip(&costs[1]) {
+        assert!(*many <= 2 * few, "{costs:?}");
+    }
 }
 
 #[test]
