@@ -320,7 +320,6 @@ impl World {
 
     /// Calls two disks flash, and lets the file system put its new structures there.
     pub(super) async fn separate_structures(&mut self) -> Result<(), String> {
-        self.until_newest_level().await?;
         let config = self.config().ok_or("no node is up")?;
         let disks = config.disks.keys().take(2);
         let mut commands =
