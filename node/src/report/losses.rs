@@ -266,9 +266,8 @@ impl Loss {
             Cause::Conflict => "another node had changed the same bytes",
             Cause::WriteFailed => "the file could not be written, and the daemon's log says why",
             Cause::Accepted if self.fs.is_none() => {
-                return format!(
-                    "'--accept-loss' may have discarded the newest data of each file system"
-                );
+                return "'--accept-loss' may have discarded the newest data of each file system"
+                    .into();
             }
             Cause::Accepted => {
                 return format!("'--accept-loss' has discarded the newest data of {fs}");

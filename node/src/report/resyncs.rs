@@ -67,7 +67,7 @@ impl Resyncs {
                 Some((
                     Kind::CopyInSync,
                     false,
-                    format!("disk {disk} is up to date; {copied} were copied").into(),
+                    format!("disk {disk} is up to date; {copied} were copied"),
                 ))
             }
             _ => None,

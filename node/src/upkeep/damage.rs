@@ -158,11 +158,9 @@ fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
             );
             Some((Kind::Lost, true, text))
         }
-        MirrorEvent::DiskFaulted { disk, why } => Some((
-            Kind::DiskFault,
-            true,
-            format!("disk {disk} failed: {why}").into(),
-        )),
+        MirrorEvent::DiskFaulted { disk, why } => {
+            Some((Kind::DiskFault, true, format!("disk {disk} failed: {why}")))
+        }
         MirrorEvent::DiskSpace { disk, lacks } => {
             let text = space_text(&format!("disk {disk}"), lacks.as_deref());
             Some((Kind::Space, lacks.is_some(), text))

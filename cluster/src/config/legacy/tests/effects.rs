@@ -90,7 +90,7 @@ fn frequent(rng: &mut Prng, config: &Config, about: &Subjects) -> Command {
 
     match (rng.below(12), waste) {
         (0..4, _) => {
-            let seat = if rng.one_in(8) {
+            let host = if rng.one_in(8) {
                 rng.below(5)
             } else {
                 node.0.into()
@@ -98,7 +98,7 @@ fn frequent(rng: &mut Prng, config: &Config, about: &Subjects) -> Command {
             Command::NodeUp {
                 node,
                 incarnation: Incarnation(epoch.0 + 1),
-                addr: format!("n{seat}:1"),
+                addr: format!("n{host}:1"),
             }
         }
         (4 | 5, _) => Command::NodesDown {
