@@ -443,14 +443,22 @@ async fn changed_files_in_unchanged_directories_return() {
     }
 }
 
+/// A restore must copy a removed inode that may not return.
+fn copying(ino: Ino) -> Means {
+    Means {
+        dead: [ino].into(),
+        ..Means::default()
+    }
+}
+
 #[tokio::test]
 async fn the_plan_counts_copies() {
     let mut scene = Scene::new(&[2000]).await;
-    scene.file("a", 400).await;
+    let file = scene.file("a", 400).await;
     let snapshot = scene.take_snapshot().await;
     scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();
     let Counts { added, blocks, .. } = scene
-        .plan(snapshot, &Scope::default(), Means::default())
+        .plan(snapshot, &Scope::default(), copying(file))
         .await
         .counts;
     assert!(added == 1 && (401..410).contains(&blocks), "{blocks}");
@@ -537,7 +545,7 @@ async fn a_dead_directory_gets_a_new_inode() {
 async fn a_failed_restore_keeps_the_present_file() {
     let mut scene = Scene::new(&[700]).await;
     let root = scene.fs.root();
-    scene.file("large", 400).await;
+    let large = scene.file("large", 400).await;
     scene.file("small", 1).await;
 
     let snapshot = scene.take_snapshot().await;
@@ -559,7 +567,7 @@ async fn a_failed_restore_keeps_the_present_file() {
         .unwrap();
 
     let plan = scene
-        .plan(snapshot, &Scope::default(), Means::default())
+        .plan(snapshot, &Scope::default(), copying(large))
         .await;
     assert_eq!(
         scene.apply(&plan).await.failures,
