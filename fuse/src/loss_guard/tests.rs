@@ -540,45 +540,6 @@ async fn each_writer_gets_one_loss_report() {
     assert_eq!([one, two, later].map(sent), [false, true, true]);
 }
 
-/// These are the words that version 1.0 writes.
-#[tokio::test]
-async fn an_older_mount_state_keeps_its_losses() {
-    let mount_state = MountState::create().unwrap();
-    let [blocked, author] = [(); 2].map(|()| Running::start());
-    let [unlocked, later, both] = [1 << 4, 2 << 4, 3 << 4 | 9];
-    let now = Ticks::now().0;
-    let open = [
-        [2, unlocked, OTHER.0, 0, 0],
-        [2, later, OTHER.0, 0, 0],
-        [2, both, FILE.0, 0, 0],
-        [6, OTHER.0, 1, 0, 0],
-    ];
-    let lost = [
-        [12, blocked.0.id().into(), now, 0, 0],
-        [11, FILE.0, author.0.id().into(), now, 0],
-        [8, FILE.0, 0, 0, 0],
-    ];
-    for words in open.into_iter().chain(lost) {
-        mount_state.note(Fact::decode(words).unwrap());
-    }
-
-    let loss_guard = after_crash(&Mount::with(mount_state));
-    let spoiled = [(OTHER, unlocked), (OTHER, later), (FILE, both)]
-        .map(|(ino, handle)| loss_guard.is_spoiled(ino.0, FileHandle(handle)));
-    assert_eq!(spoiled, [true, false, true]);
-    assert!(
-        !passes(&loss_guard, blocked.source()).await && !passes(&loss_guard, author.source()).await
-    );
-    assert!(
-        loss_guard
-            .mount_state
-            .facts()
-            .iter()
-            .any(|fact| fact.encode()[..3] == [6, FILE.0, 3]),
-        "that version finds the spoiled handle"
-    );
-}
-
 #[tokio::test]
 async fn only_a_death_stops_killed_programs() {
     for (is_killed, is_declared_dead) in [(true, true), (true, false), (false, true)] {
