@@ -9,7 +9,7 @@ directories move in THERE. All checks pass if both are the same local directory.
 import contextlib, ctypes, errno, os, random, subprocess, sys, tempfile, threading, time
 
 libc = ctypes.CDLL(None, use_errno=True)
-CLONE_NEWNS, MS_RDONLY, MS_REMOUNT, MS_BIND, MS_REC, MS_PRIVATE = 0x20000, 1, 32, 4096, 16384, 1 << 18
+CLONE_NEWNS, MS_RDONLY, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = 0x20000, 1, 32, 4096, 16384, 1 << 19
 AT_FDCWD, RENAME_EXCHANGE, MNT_DETACH = -100, 2, 2
 # The kernel's names have expired after this many seconds.
 EXPIRY = 1.4
@@ -49,7 +49,7 @@ def container(site):
     if pid == 0:
         try:
             call(libc.unshare(CLONE_NEWNS))
-            mount("none", "/", None, MS_REC | MS_PRIVATE)
+            mount("none", "/", None, MS_REC | MS_SLAVE)
             mount(site, app, None, MS_BIND)
             add_volume(f"{app}/uploads")
             mount(f"{app}/config", f"{app}/config", None, MS_BIND)
@@ -264,7 +264,7 @@ if __name__ == "__main__":
     mounts = [os.path.realpath(path) for path in sys.argv[1:3]]
     # No mount of a failed check stays behind.
     call(libc.unshare(CLONE_NEWNS))
-    mount("none", "/", None, MS_REC | MS_PRIVATE)
+    mount("none", "/", None, MS_REC | MS_SLAVE)
     for check in [globals()[name] for name in sys.argv[3:]] or CHECKS:
         print(check.__name__, flush=True)
         name = os.path.basename(tempfile.mkdtemp(dir=mounts[0]))
