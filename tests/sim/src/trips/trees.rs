@@ -175,6 +175,8 @@ fn sorted_look_ups_share_round_trips() {
         settle(&kernels[1]).await?;
         chmod_tree(&kernels[0], "top", 1).await?;
         settle(&kernels[0]).await?;
+        // The count must not include the tokens that the nodes' own work takes back meanwhile.
+        sleep(Duration::from_secs(4)).await;
         let before = super::hand_overs(world, Some(2));
         for dir in directories() {
             for path in files_in(&dir).iter().take(3) {
