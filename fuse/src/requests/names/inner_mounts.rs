@@ -365,4 +365,38 @@ impl Context {
         }
         Ok(())
     }
+
+    /// The error for a removal or a rename that has failed. After `ENOENT`, kernels newer than 6.1
+    /// drop the entries at these names, also that of a directory which has only moved.
+    pub(super) async fn spare_entries(
+        &self,
+        thread: u32,
+        places: &[Place<'_>],
+        error: FsError,
+    ) -> FsError {
+        if error != FsError::NotFound {
+            return error;
+        }
+
+        for place in places {
+            let Some(holder) = self.cache.names().tree.holder(*place) else {
+                continue;
+            };
+            // Two nodes that remove one tree must not read `/proc` for each directory.
+            let is_gone = matches!(self.if_alive(holder).await, Ok(None));
+            if is_gone && self.cache.names().tree.children(holder.node).is_empty() {
+                continue;
+            }
+
+            let occupied = self.survey().await;
+            if self.survivors(holder, &occupied).await.is_empty() {
+                continue;
+            }
+            if self.vanished.is_restarted(thread) {
+                return FsError::Busy;
+            }
+            return self.vanished.note(thread, FsError::Stale);
+        }
+        error
+    }
 }

@@ -61,7 +61,11 @@ impl Fuse {
                 let caller = Caller::default();
                 let removal = cx.fs.rmdir(&caller, cx.ino(parent), &name);
                 let result = cx.by_name(thread, removal).await;
-                let result = change.finish(result).await;
+                let mut result = change.finish(result).await;
+                if let Err(error) = result {
+                    let places = [(parent.0, &name[..])];
+                    result = Err(Box::pin(cx.spare_entries(thread, &places, error)).await);
+                }
                 cx.removed_name(thread, parent, &name, &result);
                 empty(result, reply);
             }

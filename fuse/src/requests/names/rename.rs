@@ -49,7 +49,11 @@ impl Fuse {
             };
             let caller = maker(owner.unwrap_or(root), thread, Mode::empty());
             let places = [(parent, &name[..]), (new_parent, &new_name[..])];
-            let result = cx.rename(start, caller, places, flags).await;
+            let mut result = cx.rename(start, caller, places, flags).await;
+            if let Err(error) = result {
+                let places = places.map(|(directory, name)| (directory.0, name));
+                result = Err(Box::pin(cx.spare_entries(thread, &places, error)).await);
+            }
             empty(result, reply);
         });
     }
