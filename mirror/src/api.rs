@@ -187,6 +187,12 @@ pub struct Ownership {
 }
 
 impl Ownership {
+    /// Whether a mirror of this many blocks has all the claimed ones.
+    pub(crate) fn lies_within(&self, blocks: u32) -> bool {
+        let end = self.index.checked_add(self.len);
+        end.is_some_and(|end| end <= blocks)
+    }
+
     /// The indexes of the blocks.
     pub fn indexes(&self) -> Range<u32> {
         self.index..self.index.saturating_add(self.len)

@@ -9,6 +9,16 @@
 //! epoch only.
 //!
 //! [`Mirror`] is one node's part, and [`Mirrors`] is the interface for the layer above.
+//!
+//! - `format/` has all that a disk stores: the label, the log, the tags, the summary of changes,
+//!   and the layout of a disk whose *front*, the log and the tables, lies on an SSD.
+//! - `client/` is the core that sends groups, and `message` has what it exchanges with the servers.
+//! - `server/` has the core of one disk, and the governor that shares the disk between programs and
+//!   background work.
+//! - `devices/` judges a device: its speed, its bad sectors, and when it may return.
+//! - `repairs/` judges the copies of a block, and finds a disk that was rolled back.
+//! - `shell/` runs these cores, in folders of the same names. Its header draws its layers.
+//! - `testing/` has the doubles for the tests of this layer and of those above.
 
 pub mod api;
 mod client;
@@ -33,17 +43,17 @@ pub use events::{
 };
 pub use format::scrub::{ScrubOrder, ScrubRecord};
 pub use format::{OpenError, format_disk};
+pub use shell::client::backlog::Backlog;
 pub use shell::config_copy;
 pub use shell::devices::file::FileDevice;
+pub use shell::devices::fronts::split::SplitDevice;
+pub use shell::devices::fronts::ssd::{Front, Ssd};
 pub use shell::disk::front::MoveProgress;
 pub use shell::disk::reader::{DiskReader, OfflineBlock};
-pub use shell::fronts::split::SplitDevice;
-pub use shell::fronts::ssd::{Front, Ssd};
-pub use shell::lost_news::LostNews;
 pub use shell::meters;
-pub use shell::mirror::backlog::Backlog;
-pub use shell::mirror::growth::DiskSize;
 pub use shell::mirror::health::BlockHealth;
 pub use shell::mirror::probes::DiskPart;
 pub use shell::mirror::{Mirror, MirrorOptions, OpenDisk, StartError};
 pub use shell::repairs::cross_check::{CrossCheck, CrossCheckDamage};
+pub use shell::server::growth::DiskSize;
+pub use shell::server::lost_news::LostNews;

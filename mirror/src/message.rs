@@ -461,6 +461,8 @@ pub(crate) enum Wire {
 pub(crate) const READ_BLOCKS_MAX: usize = 256;
 /// Maximum number of blocks in `Tags` and `Changed`.
 pub(crate) const TAGS_MAX: u32 = 16_384;
+/// The most fingerprints of regions in one reply.
+pub(crate) const FINGERPRINTS_MAX: u32 = 256;
 /// An `Uncertain` reply ends after this many bytes of contents. A single group may exceed the
 /// limit.
 pub(crate) const UNCERTAIN_BYTES: usize = 2 << 20;

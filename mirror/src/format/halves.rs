@@ -13,7 +13,7 @@
 //! - A back keeps the space of its front, so the front can always return.
 //! - The extents of an SSD never overlap.
 //!
-//! Excludes: I/O (`shell::ssd`, `shell::split`).
+//! Excludes: I/O (`shell::devices::fronts`).
 
 use crate::format::segments::segments_for;
 use crate::format::{

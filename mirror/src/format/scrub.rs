@@ -2,7 +2,7 @@
 //!
 //! Invariant: only a scrub that has reached the end of the disk changes `verified_s`.
 //!
-//! Excludes: the work (`shell::scrub`). All times are in seconds since 1970.
+//! Excludes: the work (`shell::repairs::scrub`). All times are in seconds since 1970.
 
 use crate::format::{Addr, get_u64};
 

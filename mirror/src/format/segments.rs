@@ -9,7 +9,7 @@
 //!
 //! Invariant: the places follow from the first segment alone, whatever the steps of growth were.
 //!
-//! Excludes: I/O (`shell::segmented`), and the steps of a growth (`shell::disk::growth`).
+//! Excludes: I/O (`shell::devices::segmented`), and the steps of a growth (`shell::disk::growth`).
 
 use crate::format::halves::COPIES;
 use crate::format::{

@@ -16,6 +16,7 @@
 mod batches;
 mod cached_tags;
 mod cold_reads;
+pub(crate) mod config_sync;
 mod discards;
 mod elevator;
 pub(crate) mod front;
@@ -27,6 +28,7 @@ mod queue;
 mod read_back;
 pub(crate) mod reader;
 mod reads;
+mod scattered;
 pub(super) mod summary;
 mod suspects;
 
@@ -169,7 +171,7 @@ pub(crate) struct Disk {
     probed_in: tokio::sync::Mutex<Epoch>,
     /// Held during a growth, and while the front moves.
     growing: tokio::sync::Mutex<()>,
-    pub rounds: super::mirror::config_sync::Rounds,
+    rounds: config_sync::Rounds,
 }
 
 impl Disk {
@@ -253,7 +255,7 @@ impl Disk {
             probes: Mutex::default(),
             probed_in: tokio::sync::Mutex::default(),
             growing: tokio::sync::Mutex::new(()),
-            rounds: super::mirror::config_sync::Rounds::default(),
+            rounds: config_sync::Rounds::default(),
         });
 
         disk.tell_tags_lost(lost);

@@ -4,50 +4,44 @@
 //! When it is dropped, everything that it started stops.
 
 mod audit;
-pub(crate) mod backlog;
-pub(crate) mod config_sync;
+mod epochs;
 mod fronts;
-pub(crate) mod growth;
+mod full;
 pub(crate) mod health;
+mod messages;
 pub(crate) mod probes;
+mod replies;
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus};
 use crate::format::scrub::{ScrubOrder, ScrubRecord};
 use crate::format::{OpenError, TagEntry};
-use crate::message::{Reply, Request, Wire, WriteHead, WriteMode, Writer};
 use crate::server::disk_core::DiskCore;
 use crate::shell::client::Client;
+use crate::shell::client::carriers::on_all_disks;
+use crate::shell::client::mending::mend_blocks;
 use crate::shell::client::rpc::Rpc;
-use crate::shell::devices::full;
 use crate::shell::devices::patient::{Condition, PatientDevice};
 use crate::shell::disk::open::Expected;
-use crate::shell::disk::{Disk, Got, News, OnNews};
-use crate::shell::mirror::growth::DiskSize;
-use crate::shell::repairs::progress::Job;
-use crate::shell::repairs::{bad_sectors, clear, recovery, resync, scrub};
+use crate::shell::disk::{Disk, Got, News, OnNews, config_sync};
+use crate::shell::repairs::{bad_sectors, clear, recovery, scrub};
 use crate::shell::server::Server;
-use crate::shell::server::replies::{Question, Replies};
+use crate::shell::server::carriers::{Carriers, on_own_disks};
+use crate::shell::server::growth::{self, DiskSize};
+use crate::shell::server::progress::Job;
 use crate::shell::tasks::Tasks;
 use cluster::config::{MemberState, Position};
 use cluster::ids::hex;
-use cluster::{
-    BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, MirrorId, NodeId, Peer,
-    Receiver, VecMap, View,
-};
+use cluster::{BlockNo, BoxFuture, Cluster, DiskId, Epoch, MirrorId, VecMap};
 use parking_lot::Mutex;
-use std::future::Future;
+use replies::Replies;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Semaphore, broadcast};
+use tokio::sync::broadcast;
 
 /// Number of events that a slow listener may lag behind before it loses some.
 const EVENTS_MAX: usize = 1024;
-
-/// Maximum number of requests from other nodes that wait or are being served. Further ones are
-/// refused.
-const QUESTIONS_WAITING_MAX: usize = 4096;
 
 /// Limits and timeouts of the mirror layer.
 #[derive(Clone, Copy, Debug)]
@@ -235,23 +229,7 @@ impl Mirror {
             mirror.add_open(id, disk)?;
         }
 
-        let receiver = MessageHandler {
-            client: Arc::downgrade(&mirror.client),
-            server: Arc::downgrade(&mirror.server),
-            rpc: Arc::downgrade(&mirror.rpc),
-            tasks: Arc::downgrade(&mirror.tasks),
-            replies: Arc::downgrade(&mirror.replies),
-            places: Arc::new(Semaphore::new(QUESTIONS_WAITING_MAX)),
-        };
-        let receiver = Arc::new(receiver);
-        mirror
-            .cluster
-            .transport()
-            .register(Channel::Reply, receiver.clone());
-        mirror
-            .cluster
-            .transport()
-            .register(Channel::Mirror, receiver);
+        messages::register(&mirror);
 
         // Adopt the view now. Otherwise a write that is submitted right after the start would find
         // a client without a view.
@@ -262,71 +240,13 @@ impl Mirror {
         Ok(mirror)
     }
 
-    /// Starts the tasks that follow the views. They adopt each view, recover in each epoch, and
-    /// resync in each epoch.
-    fn follow(self: &Arc<Self>) {
-        let server = Arc::clone(&self.server);
-        let client = Arc::clone(&self.client);
-        let cluster = Arc::clone(&self.cluster);
-        let mut views = self.cluster.view();
-        self.tasks.spawn(async move {
-            loop {
-                server.adopt();
-                let view = views.borrow_and_update().clone();
-                client.view_changed(&view);
-                if views.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
-
-        let server = Arc::clone(&self.server);
-        let client = Arc::clone(&self.client);
-        let mut views = self.cluster.view();
-        self.tasks.spawn(async move {
-            let mut recovered = None;
-            let mut last_incarnation = None;
-            loop {
-                let view = views.borrow_and_update().clone();
-                let epoch = view.epoch();
-                if view.member && view.recovered >= Layer::Cluster {
-                    if view.recovered < Layer::Mirror && recovered != Some(epoch) {
-                        server.adopt();
-                        let has_old_memory =
-                            last_incarnation.is_some_and(|last| last < cluster.own_since());
-                        let recovery = recovery::recover(&client, &view, has_old_memory);
-                        if until_newer(&mut views, epoch, recovery).await.is_none() {
-                            continue;
-                        }
-                    }
-                    recovered = Some(epoch);
-                    last_incarnation = Some(view.config.life_of(view.me).1);
-                    cluster.finish(epoch, Layer::Mirror);
-                }
-
-                if views.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
-
-        let client = Arc::clone(&self.client);
-        let mut views = self.cluster.view();
-        self.tasks.spawn(async move {
-            loop {
-                let Ok(view) = client.ready().await else {
-                    return;
-                };
-                let epoch = view.epoch();
-                let work =
-                    async { tokio::join!(resync::resync(&client, &view), clear::clear(&client)) };
-                if until_newer(&mut views, epoch, work).await.is_some()
-                    && views.wait_for(|v| v.epoch() > epoch).await.is_err()
-                {
-                    return;
-                }
-            }
-        });
+    /// Starts the tasks that follow the views.
+    fn follow(&self) {
+        let client = || Arc::clone(&self.client);
+        let views = || self.cluster.view();
+        self.tasks.spawn(epochs::adopt_views(client(), views()));
+        self.tasks.spawn(epochs::recover_in_each(client(), views()));
+        self.tasks.spawn(epochs::repair_in_each(client(), views()));
     }
 
     /// Access to the blocks of all mirrors from this node.
@@ -437,7 +357,7 @@ impl Mirror {
 
             let client = Arc::clone(&self.client);
             tasks.spawn(bad_sectors::follow(client.clone(), id, disk.clone()));
-            tasks.spawn(scrub::walk::run(client, id, Arc::clone(&disk)));
+            tasks.spawn(scrub::run(client, id, Arc::clone(&disk)));
         }
 
         tasks.spawn(growth::follow(
@@ -560,16 +480,13 @@ impl Mirror {
     /// survives the loss of every node's Raft state. Slow disks and nodes get a few seconds, if
     /// another disk carries it.
     pub fn until_config_is_on_disks(&self) -> BoxFuture<'_, ()> {
-        Box::pin(config_sync::on_all_disks(
-            &self.client,
-            config_sync::Carriers::All,
-        ))
+        Box::pin(on_all_disks(&self.client, Carriers::All))
     }
 
     /// Likewise for this node's disks, however slow they are.
     pub fn until_config_is_on_own_disks(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            config_sync::on_own_disks(&self.server, config_sync::Carriers::All).await;
+            on_own_disks(&self.server, Carriers::All).await;
         })
     }
 
@@ -726,7 +643,7 @@ impl Mirror {
             repaired: self.client.repaired.load(Ordering::Relaxed),
             corrupt: self.client.corrupt.load(Ordering::Relaxed),
             refused: self.client.refused.load(Ordering::Relaxed),
-            scrub: scrub::walk::report(&self.server),
+            scrub: scrub::report(&self.server),
         }
     }
 
@@ -753,7 +670,7 @@ impl Mirror {
     /// Reads all copies of a block, and repairs bad ones.
     pub fn scrub_block(&self, block: BlockNo) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            scrub::stretch(
+            mend_blocks(
                 &self.client,
                 block.mirror,
                 vec![block.index],
@@ -807,134 +724,5 @@ impl Drop for Mirror {
         self.rpc.calls.close();
         self.tasks.abort();
         self.disk_tasks.lock().clear();
-    }
-}
-
-/// Runs `work`. Returns `None` if a newer epoch begins first, or if this node is no longer a
-/// member.
-async fn until_newer<T>(
-    views: &mut cluster::watch::Receiver<Arc<View>>,
-    epoch: cluster::Epoch,
-    work: impl Future<Output = T>,
-) -> Option<T> {
-    tokio::select! {
-        biased;
-        _ = views.wait_for(|v| v.epoch() > epoch || !v.member) => None,
-        done = work => Some(done),
-    }
-}
-
-/// Receives messages from other nodes.
-struct MessageHandler {
-    client: Weak<Client>,
-    server: Weak<Server>,
-    rpc: Weak<Rpc>,
-    tasks: Weak<Tasks>,
-    replies: Weak<Replies>,
-    /// One permit for each request that waits or is being served.
-    places: Arc<Semaphore>,
-}
-
-/// Whether a peer may send a write. It may send its own writes, and repairs, which have no writer.
-fn may_write(from: Peer, head: &WriteHead) -> bool {
-    let own = Writer {
-        node: from.node,
-        incarnation: from.incarnation,
-    };
-    match head.mode {
-        WriteMode::Clear => false,
-        WriteMode::Repair { .. } if head.writer == Writer::default() => true,
-        _ => head.writer == own,
-    }
-}
-
-impl Receiver for MessageHandler {
-    fn receive(&self, from: Peer, message: Message) {
-        let Some(server) = self.server.upgrade() else {
-            return;
-        };
-        let Some(rpc) = self.rpc.upgrade() else {
-            return;
-        };
-        let Some(tasks) = self.tasks.upgrade() else {
-            return;
-        };
-
-        let Some((wire, heard)) = Wire::decode(&message) else {
-            tracing::error!(peer = %from.node, "a peer sent a malformed message");
-            return;
-        };
-        server.heard.lock().merge(&heard, wire.epoch());
-
-        let (id, epoch, disk, request) = match wire {
-            Wire::Request {
-                id,
-                epoch,
-                disk,
-                request,
-            } => (id, epoch, disk, request),
-            Wire::Reply { id, epoch, reply } => {
-                rpc.calls
-                    .replied(id, (from.node, epoch), (reply, message.parts));
-                return;
-            }
-        };
-
-        match request {
-            // No node may write on behalf of another: order and completeness are tracked by writer.
-            Request::Write(head) if !may_write(from, &head) => {
-                tracing::error!(
-                    peer = %from.node,
-                    node = %head.writer.node,
-                    "refused a peer's write in the name of another node"
-                );
-                rpc.answer(from.node, id, epoch, Reply::Refused);
-            }
-            // A write gets no task, so that writes reach the disk's queue in arrival order.
-            Request::Write(head) => {
-                let respond = Box::new(move |reply| rpc.answer(from.node, id, epoch, reply));
-                server.write(epoch, disk, head, message.parts, respond);
-            }
-            Request::Completed {
-                mirror,
-                writer,
-                upto,
-            } => {
-                if writer.node == from.node && writer.incarnation == from.incarnation {
-                    server.completed(epoch, disk, mirror, writer, upto);
-                }
-            }
-            request => {
-                let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-                    // The sender retries after a pause.
-                    rpc.answer(from.node, id, epoch, Reply::Refused);
-                    return;
-                };
-                let Some(replies) = self.replies.upgrade() else {
-                    return;
-                };
-
-                let question = Question {
-                    from: from.node,
-                    id,
-                    epoch,
-                    disk,
-                    request,
-                };
-                tasks.spawn_unboxed(async move {
-                    let _place = place;
-                    replies.answer(&server, &rpc, question).await;
-                });
-            }
-        }
-    }
-
-    fn session_ended(&self, node: NodeId) {
-        if let Some(rpc) = self.rpc.upgrade() {
-            rpc.calls.fail(|(asked, _)| *asked == node);
-        }
-        if let Some(client) = self.client.upgrade() {
-            client.session_ended(node);
-        }
     }
 }

@@ -9,28 +9,31 @@
 
 pub(crate) mod admission;
 mod answers;
+pub(crate) mod carriers;
 mod free_space;
+pub(crate) mod growth;
 mod inspection;
+pub(crate) mod lost_news;
 mod outdated_tags;
-pub(crate) mod replies;
+pub(crate) mod progress;
+mod recovery;
 
 use crate::contents::Contents;
 use crate::devices::probation::Probation;
 use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::format::log::RecordKind;
-use crate::message::{Reply, Request, Slot, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
+use crate::message::{Reply, Request, Slot, WriteHead, WriteMode, Writer};
 use crate::repairs::positions::Positions;
 use crate::server::completions::Completions;
 use crate::server::disk_core::{Incoming, counter};
 use crate::shell::devices::patient::Condition;
 use crate::shell::disk::{Disk, Faulted, Outcome, ReadEffort};
 use crate::shell::governor::Governor;
-use crate::shell::lost_news::LostNews;
-use crate::shell::mirror::config_sync::{self, Carriers};
-use crate::shell::mirror::growth::missed_growth;
-use crate::shell::repairs::progress::{Job, Progress};
-use crate::shell::repairs::resync::source_damage::SourceDamage;
+use crate::shell::server::carriers::Carriers;
+use crate::shell::server::growth::missed_growth;
+use crate::shell::server::lost_news::LostNews;
+use crate::shell::server::progress::{Job, Progress};
 use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, MemberState, Waste};
 use cluster::{Cluster, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
@@ -65,8 +68,6 @@ pub(crate) struct Server {
     pub links: Arc<Governor>,
     /// The resyncs of the copies here.
     pub progress: Progress,
-    /// The damage that these resyncs have met at their sources.
-    pub source_damage: SourceDamage,
     pub lost_news: Arc<LostNews>,
     /// No other lock is taken under this one.
     pub completions: Mutex<Completions>,
@@ -176,7 +177,6 @@ impl Server {
             events,
             links: Governor::new(),
             progress: Progress::default(),
-            source_damage: SourceDamage::default(),
             lost_news: Arc::default(),
             completions: Mutex::default(),
             heard: Arc::default(),
@@ -666,7 +666,7 @@ impl Server {
                 return answers::read(&copy(mirror)?, mirror, blocks, true, effort).await;
             }
             Request::ReadOlder { mirror, blocks } => {
-                return super::repairs::older::answer(&copy(mirror)?, &blocks).await;
+                return answers::read_older(&copy(mirror)?, &blocks).await;
             }
             Request::ReadBack { mirror, blocks } => {
                 answers::read_back(&copy(mirror)?, blocks).await?
@@ -704,20 +704,14 @@ impl Server {
                 mirror,
                 first,
                 counter,
-            } => super::client::newer::answer(&copy(mirror)?, first, counter).await,
-            Request::Owners { mirror, claims } => {
-                super::client::owners::answer(&copy(mirror)?, &claims).await
-            }
+            } => answers::newer(&copy(mirror)?, first, counter).await,
+            Request::Owners { mirror, claims } => answers::owners(&copy(mirror)?, &claims).await,
             Request::Fingerprints {
                 mirror,
                 region,
                 count,
-            } => Reply::Fingerprints(super::repairs::fingerprints::of_copy(
-                &copy(mirror)?,
-                region,
-                count,
-            )),
-            Request::Positions => super::repairs::compare::answer(self).await,
+            } => Reply::Fingerprints(copy(mirror)?.fingerprints(region, count)),
+            Request::Positions => self.positions().await,
             Request::Activity => Reply::Refused,
             Request::Knows(newest, position) => {
                 let carrying = self.note_mirrors(Carriers::All, newest).await;
@@ -745,43 +739,6 @@ impl Server {
         Ok((reply, Vec::new()))
     }
 
-    /// Reports the uncertain groups of a copy that follow `after`, with their contents.
-    async fn uncertain(
-        &self,
-        copy: &Copy,
-        mirror: MirrorId,
-        after: Option<(Writer, u64)>,
-    ) -> Result<(Reply, Vec<Bytes>), Reply> {
-        // Writes that were accepted in older epochs must be durable or refused before they are
-        // reported.
-        if !copy.disk.barrier().await {
-            return Err(Reply::Faulted);
-        }
-
-        // The peer asks again until the next epoch begins.
-        if super::repairs::recovery::withholds_groups(&self.view(), mirror, copy) {
-            return Err(Reply::Refused);
-        }
-
-        let epoch = self.view().epoch();
-        if !copy.is_syncing() && !copy.disk.can_be_source(mirror, epoch).await {
-            return Err(Reply::Faulted);
-        }
-
-        let (found, more) = copy
-            .disk
-            .uncertain(mirror, after, UNCERTAIN_BYTES)
-            .await
-            .map_err(|Faulted| Reply::Faulted)?;
-        let mut parts = Vec::new();
-        let mut groups = Vec::with_capacity(found.len());
-        for (head, data) in found {
-            parts.extend(data.into_iter().flatten());
-            groups.push(head);
-        }
-        Ok((Reply::Uncertain { groups, more }, parts))
-    }
-
     /// Counts the free blocks of each copy. Refuses if one of them is not on a working disk here.
     fn count_free(&self, copies: Vec<(MirrorId, DiskId)>) -> Result<Reply, Reply> {
         let mut counts = Vec::new();
@@ -795,22 +752,6 @@ impl Server {
             counts.push(free.into_iter().map(u64::from).sum());
         }
         Ok(Reply::Counts(counts))
-    }
-
-    /// Makes the carriers here remember the mirrors up to `newest`. Returns the number of those
-    /// that carry the configuration.
-    async fn note_mirrors(&self, carriers: Carriers, newest: MirrorId) -> u32 {
-        let carrying = config_sync::on_own_disks(self, carriers).await;
-
-        // A disk may have missed the configuration. After a power loss, only its label can reveal
-        // that.
-        let config = Arc::clone(&self.view().config);
-        for (mirror, disk, copy) in self.copies().into_iter().rev() {
-            if mirror <= newest && config.serves(disk) && carriers.include(&config, disk) {
-                copy.disk.note_mirror(mirror).await;
-            }
-        }
-        carrying
     }
 
     /// See `MirrorOptions::is_offline`.

@@ -224,7 +224,7 @@ async fn a_replay_keeps_the_later_copy() {
     };
     let (_views, views) = cluster::watch::channel(Arc::new(view));
     let cluster = world.nodes[&1].0.clone();
-    crate::shell::mirror::config_sync::follow(DiskId(1), disk, views, cluster, &tasks);
+    crate::shell::disk::config_sync::follow(DiskId(1), disk, views, cluster, &tasks);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(world.carried(3).await.epoch, later.epoch);
 }

@@ -5,7 +5,7 @@ use super::*;
 use crate::client::{ClientCore, Output, Target};
 use crate::format::digest;
 use crate::message::{Reply, Request, WriteHead};
-use crate::shell::client::facts;
+use crate::shell::client::sources::facts;
 use crate::testing::Fault;
 use cluster::{Cluster, Epoch};
 use std::sync::atomic::Ordering;

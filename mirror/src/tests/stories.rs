@@ -4,7 +4,7 @@ use super::*;
 use crate::events::MirrorEvent;
 use crate::message::{Reply, Request, WriteHead, WriteMode, Writer};
 use crate::shell::client::inquiry::{Reader, Replacement};
-use crate::shell::client::sources;
+use crate::shell::client::sources::sources;
 use crate::shell::mirror::StartError;
 use crate::testing::Fault;
 use cluster::config::{Member, MirrorInfo};

@@ -196,7 +196,8 @@ impl DiskCore {
     }
 
     /// Changes a block's tag, whose tag block must be in memory. `plan` pins it for a commit, and
-    /// `shell::open` loads it for a replay. Even a tag block that cannot be read is in memory then.
+    /// `shell::disk::open` loads it for a replay. Even a tag block that cannot be read is in memory
+    /// then.
     pub(super) fn set_entry(&mut self, addr: Addr, entry: TagEntry) {
         let tags = self
             .tags

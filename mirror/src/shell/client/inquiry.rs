@@ -9,7 +9,8 @@ use crate::message::{
     Damage, FoundBlock, InspectionDepth, Reply, Request, WriteHead, WriteMode, Writer,
 };
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, check_found};
-use crate::shell::client::{Client, Source, digests_of};
+use crate::shell::client::sources::Source;
+use crate::shell::client::{Client, digests_of};
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::config::Level;

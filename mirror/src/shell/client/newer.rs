@@ -1,35 +1,9 @@
-//! Finds the inodes and histories that have changed since a snapshot, on the server and on the
-//! client.
+//! Finds the inodes and histories that have changed since a snapshot.
 
 use crate::api::{MirrorError, Newer};
 use crate::message::{Reply, Request};
 use crate::shell::client::Client;
-use crate::shell::server::Copy;
 use cluster::BlockNo;
-
-pub(in crate::shell) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
-    let area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
-    // The bitmap has no checksum, so only the summary may skip a region.
-    let start = copy
-        .disk
-        .with(|core| core.summary.skip_up_to(area, counter));
-    let first = (start - copy.base) as u32;
-    let next = copy.region_end(first);
-
-    let Ok(entries) = copy.disk.tags(start, next - first).await else {
-        return Reply::Faulted;
-    };
-
-    let mut newer = Vec::new();
-    for (entry, index) in entries.into_iter().zip(first..) {
-        if entry.is_none_or(|entry| entry.tag.kind.is_tracked()) {
-            let own = entry.map_or(u64::MAX, |entry| entry.version.counter());
-            newer.extend((own > counter).then(|| (index, entry.map(|entry| entry.tag))));
-        }
-    }
-
-    Reply::Newer(newer, next)
-}
 
 impl Client {
     pub(in crate::shell) async fn newer_than(

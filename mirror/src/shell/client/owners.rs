@@ -7,48 +7,13 @@
 //! Invariant: a block is refused only if some in-sync copy denies the claim, and none confirms it.
 //! So neither a damaged tag nor an outdated copy costs a write.
 
-use crate::api::{MirrorError, Ownership, WriteGroup};
+use crate::api::{MirrorError, Ownership};
 use crate::events::MirrorEvent;
 use crate::message::{Reply, Request};
 use crate::shell::client::Client;
-use crate::shell::server::Copy;
 use cluster::{BlockNo, FsId, Incarnation, MirrorId, View};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-
-/// Answers [`Request::Owners`].
-pub(crate) async fn answer(copy: &Copy, claims: &[Ownership]) -> Reply {
-    let weight: usize = claims
-        .iter()
-        .map(|claim| WriteGroup::weight_of(claim.len).max(1))
-        .sum();
-    if weight > WriteGroup::BLOCKS_MAX
-        || !claims.iter().all(|claim| lies_within(claim, copy.blocks))
-    {
-        return Reply::Refused;
-    }
-
-    let blocks = claims
-        .iter()
-        .flat_map(|claim| claim.indexes().map(|index| (copy.addr(index), claim.owner)));
-    let Ok(others) = copy.disk.not_owned(blocks.collect()).await else {
-        return Reply::Faulted;
-    };
-
-    Reply::Owners(
-        others
-            .into_iter()
-            .map(|(addr, is_certain)| ((addr - copy.base) as u32, is_certain))
-            .collect(),
-    )
-}
-
-fn lies_within(claim: &Ownership, blocks: u32) -> bool {
-    claim
-        .index
-        .checked_add(claim.len)
-        .is_some_and(|end| end <= blocks)
-}
 
 /// The incarnation in which this node may write.
 pub(crate) fn writer(view: &View) -> Option<Incarnation> {
@@ -76,7 +41,7 @@ pub(crate) async fn refused(
             .get(&mirror)
             .map_or(0, |info| info.blocks);
         let (inside, outside): (Vec<_>, Vec<_>) =
-            claims.iter().partition(|claim| lies_within(claim, blocks));
+            claims.iter().partition(|claim| claim.lies_within(blocks));
 
         let denied = if inside.is_empty() {
             Some(BTreeSet::new())

@@ -1,7 +1,7 @@
 //! The devices below a disk, and the layers that wrap them.
 
 pub(crate) mod file;
-pub(crate) mod full;
+pub(crate) mod fronts;
 pub(crate) mod patient;
 pub(crate) mod segmented;
 pub(crate) mod wary;

@@ -13,8 +13,8 @@
 
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
-use crate::shell::devices::segmented::{SegmentedDevice, blocks_in};
-use crate::shell::devices::watched::WatchedDevice;
+use crate::shell::devices::segmented::SegmentedDevice;
+use crate::shell::devices::watched::{WatchedDevice, blocks_in};
 use bytes::Bytes;
 use cluster::unflushed::{Unflushed, is_no_space};
 use cluster::{BoxFuture, watch};

@@ -6,8 +6,9 @@ use crate::api::BlockDevice;
 use crate::devices::suspects::ReadAttempt;
 use crate::format::Label;
 use crate::format::segments::{DevicePlace, Segments};
+use crate::shell::devices::fronts::split::SplitDevice;
 use crate::shell::devices::wary::WaryReader;
-use crate::shell::fronts::split::SplitDevice;
+use crate::shell::devices::watched::blocks_in;
 use bytes::Bytes;
 use cluster::buffer::Buffer;
 use cluster::{BLOCK_SIZE, BoxFuture};
@@ -20,10 +21,6 @@ pub(crate) struct SegmentedDevice {
     pub raw: Arc<SplitDevice>,
     pub reader: WaryReader,
     segments: RwLock<Segments>,
-}
-
-pub(crate) fn blocks_in(parts: &[Bytes]) -> u64 {
-    (parts.iter().map(Bytes::len).sum::<usize>() / BLOCK_SIZE) as u64
 }
 
 impl SegmentedDevice {

@@ -10,7 +10,7 @@
 
 use crate::api::BlockDevice;
 use crate::devices::suspects::{ReadAttempt, ReadEnd, ReadPlan, StartedRead, SuspectBlocks};
-use crate::shell::fronts::split::SplitDevice;
+use crate::shell::devices::fronts::split::SplitDevice;
 use crate::shell::tasks::Tasks;
 use bytes::Bytes;
 use cluster::BoxFuture;

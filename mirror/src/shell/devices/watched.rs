@@ -82,6 +82,10 @@ pub(crate) fn require_size(found_blocks: u64, needed_blocks: u64) -> io::Result<
     Err(io::Error::new(io::ErrorKind::UnexpectedEof, text))
 }
 
+pub(crate) fn blocks_in(parts: &[Bytes]) -> u64 {
+    (parts.iter().map(Bytes::len).sum::<usize>() / BLOCK_SIZE) as u64
+}
+
 impl WatchedDevice {
     pub(crate) fn new(device: Arc<dyn BlockDevice>) -> Arc<WatchedDevice> {
         Arc::new(WatchedDevice {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a disk gains or loses its front only between two batches.
 //!
-//! Excludes: the halves themselves (`shell::split`).
+//! Excludes: the halves themselves (`shell::devices::fronts`).
 
 mod copier;
 
@@ -12,8 +12,8 @@ use crate::format::halves::{COPIES, FrontId, front_blocks};
 use crate::format::segments::Area;
 use crate::message::WriteMode;
 use crate::server::disk_core::Incoming;
-use crate::shell::fronts::split::moving::MoveError;
-use crate::shell::fronts::ssd::{Front, Ssd};
+use crate::shell::devices::fronts::split::moving::MoveError;
+use crate::shell::devices::fronts::ssd::{Front, Ssd};
 use copier::Copier;
 use std::io;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! Invariant: a growth writes only behind the blocks that are in use, until one label makes all of
 //! it count. So a crash leaves either the old size or the new one.
 //!
-//! Excludes: the disk's size in the configuration (`shell::growth`).
+//! Excludes: the disk's size in the configuration (`shell::server::growth`).
 
 use super::Disk;
 use crate::api::BlockDevice;

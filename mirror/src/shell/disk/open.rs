@@ -15,20 +15,15 @@ use crate::format::{
 };
 use crate::server::disk_core::DiskCore;
 use crate::shell::devices::patient::PatientDevice;
+use crate::shell::disk::scattered::{CHUNK, read_scattered};
 use crate::shell::disk::summary::load_summary;
-use crate::shell::tasks::parallel;
 use bytes::{Bytes, BytesMut};
 use cluster::ids::hex;
-use cluster::{BLOCK_SIZE, BoxFuture, VecSet};
+use cluster::{BLOCK_SIZE, VecSet};
 use std::collections::BTreeSet;
-use std::io;
 
-/// Maximum number of blocks per read.
-const CHUNK: u64 = 256;
 /// Number of bytes of records that are replayed together.
 const REPLAY_BYTES: usize = 64 << 20;
-/// Number of parallel reads of tags.
-const READ_PARALLEL: usize = 8;
 /// Number of blocks to search for a later record after a bad one. It exceeds the longest batch that
 /// is written at once.
 const LOOK_AHEAD: u64 = BATCH_BLOCKS_MAX + 2 * RECORD_BLOCKS_MAX;
@@ -503,36 +498,6 @@ pub(crate) async fn load_tags(device: &dyn BlockDevice, core: &mut DiskCore, blo
     for (block, read) in read_scattered(device, start, &missing, |at| device.read(at, 1)).await {
         core.install_tags(block, read, generation);
     }
-}
-
-/// Reads sorted blocks of an area that begins at `start`, neighbours together. If such a read
-/// fails, `read_one` reads each of its blocks, so that a bad sector does not hide its neighbours.
-pub(crate) async fn read_scattered<'a>(
-    device: &dyn BlockDevice,
-    start: u64,
-    blocks: &[u32],
-    read_one: impl Fn(u64) -> BoxFuture<'a, io::Result<Bytes>>,
-) -> Vec<(u32, io::Result<Bytes>)> {
-    let runs: Vec<&[u32]> = blocks
-        .chunk_by(|a, b| a + 1 == *b)
-        .flat_map(|run| run.chunks(CHUNK as usize))
-        .collect();
-    let reads = runs
-        .iter()
-        .map(|run| device.read(start + u64::from(run[0]), run.len()))
-        .collect();
-    let mut all = Vec::with_capacity(blocks.len());
-    for (run, read) in runs.into_iter().zip(parallel(READ_PARALLEL, reads).await) {
-        for (i, block) in run.iter().enumerate() {
-            let one = match &read {
-                Ok(bytes) => Ok(bytes.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
-                Err(_) => read_one(start + u64::from(*block)).await,
-            };
-            all.push((*block, one));
-        }
-    }
-
-    all
 }
 
 /// Decides whether an invalid record is the end of the log. The log may end in records that were

@@ -15,7 +15,8 @@ use crate::format::{
 };
 use crate::server::disk_core::{DiskCore, Lookup};
 use crate::shell::devices::patient::PatientDevice;
-use crate::shell::disk::open::{Expected, load_tags, open_core, read_records, read_scattered};
+use crate::shell::disk::open::{Expected, load_tags, open_core, read_records};
+use crate::shell::disk::scattered::read_scattered;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture, MirrorId};
 use std::io;

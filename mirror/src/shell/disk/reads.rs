@@ -7,7 +7,7 @@ use crate::format::{
 };
 use crate::message::Damage;
 use crate::server::disk_core::{DiskCore, Lookup};
-use crate::shell::disk::open::read_scattered;
+use crate::shell::disk::scattered::read_scattered;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};

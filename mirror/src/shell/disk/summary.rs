@@ -12,7 +12,7 @@ use crate::format::summary::{REGION, Seal, Stored};
 use crate::format::{FEATURE_SUMMARY, Geometry, Label};
 use crate::server::disk_core::DiskCore;
 use crate::server::governor::Chore;
-use crate::shell::disk::open::read_scattered;
+use crate::shell::disk::scattered::read_scattered;
 use std::io;
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 
 use super::Mirror;
 use crate::format::halves::FrontId;
+use crate::shell::devices::fronts::ssd::{Front, Ssd};
 use crate::shell::disk::front::MoveProgress;
-use crate::shell::fronts::ssd::{Front, Ssd};
 use cluster::{BoxFuture, DiskId};
 use std::io;
 use std::sync::Arc;

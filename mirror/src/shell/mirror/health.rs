@@ -6,8 +6,8 @@ use crate::message::READ_BLOCKS_MAX;
 use crate::repairs::verdict::Verdict;
 use crate::shell::client::Client;
 use crate::shell::client::inquiry::Inquiry;
-use crate::shell::lost_news::LostNews;
 use crate::shell::repairs::cross_check::{self, CrossCheck, CrossCheckDamage};
+use crate::shell::server::lost_news::LostNews;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,15 +3,15 @@
 //! Invariant: a repair counts only if the disk has served throughout. A slow bad sector makes its
 //! disk drop out, and the other copies alone would call the block healthy.
 //!
-//! Excludes: the comparison of the copies (`scrub`).
+//! Excludes: the comparison of the copies (`client::mending`).
 
-use super::scrub::stretch;
 use crate::api::Version;
 use crate::events::{MirrorEvent, ScrubReport, show};
 use crate::format::Addr;
 use crate::message::READ_BLOCKS_MAX;
 use crate::server::governor::Chore;
 use crate::shell::client::Client;
+use crate::shell::client::mending::mend_blocks;
 use crate::shell::disk::{Disk, Rewritten};
 use crate::shell::server::Copy;
 use cluster::config::MemberState;
@@ -161,7 +161,7 @@ impl OwnCopy<'_> {
         let mut service = self.until_back().await?;
         while let CopyService::ServesIn(_) = service {
             let found = Mutex::default();
-            stretch(self.client, self.mirror, damaged.to_vec(), &found).await;
+            mend_blocks(self.client, self.mirror, damaged.to_vec(), &found).await;
             let found = found.into_inner();
             total.repaired += found.repaired;
 

@@ -11,9 +11,8 @@
 use crate::events::MirrorEvent;
 use crate::format::log_note::Doubt;
 use crate::message::{Reply, Request};
-use crate::repairs::positions::{self, DiskReport, NodeReport};
+use crate::repairs::positions::{self, NodeReport};
 use crate::shell::client::Client;
-use crate::shell::mirror::config_sync;
 use crate::shell::server::Server;
 use crate::shell::tasks::parallel;
 use cluster::config::{Comparison, PoolCommand, RollbackCommand};
@@ -119,43 +118,5 @@ async fn propose(client: &Client, view: &View, comparison: Comparison) {
                 return;
             }
         }
-    }
-}
-
-/// This node's answer to `Request::Positions`. If a disk fails or hangs meanwhile, the next epoch
-/// excludes it.
-pub(crate) async fn answer(server: &Server) -> Reply {
-    let view = server.view();
-    let collect = async {
-        server.all_open().await;
-        let mut report = NodeReport::default();
-        for (id, disk) in server.disks() {
-            if !view.config.serves(id) || view.config.node_of(id) != Some(view.me) {
-                continue;
-            }
-
-            // A write of the last epoch that ended after this report would look lost.
-            if !disk.barrier().await {
-                return Reply::Faulted;
-            }
-            let carried = config_sync::at_start(&disk).await;
-            let forgotten = carried.and_then(|carried| view.config.forgotten_time(id, carried));
-            let known = disk.with(|core| DiskReport {
-                recovered: core.label().last_recovery(),
-                timeline: core.timeline().clone(),
-                heard: core.heard.clone(),
-                forgotten,
-            });
-            report.disks.insert(id, known);
-        }
-
-        report.heard = server.heard.lock().clone();
-        Reply::Positions(report)
-    };
-
-    tokio::select! {
-        biased;
-        reply = collect => reply,
-        epoch = server.epoch_after(view.epoch()) => Reply::Stale { epoch },
     }
 }

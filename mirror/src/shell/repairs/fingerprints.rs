@@ -1,30 +1,12 @@
-//! Compares copies by the fingerprints in their summaries, on the server and on the client. This
-//! reads no disk.
+//! Compares copies by the fingerprints in their summaries. This reads no disk.
 
 use crate::api::REGION_BLOCKS;
 use crate::format::summary::Fingerprint;
-use crate::message::{Reply, Request};
-use crate::shell::client::{Client, Source};
+use crate::message::{FINGERPRINTS_MAX, Reply, Request};
+use crate::shell::client::Client;
+use crate::shell::client::sources::Source;
 use crate::shell::server::Copy;
 use cluster::{DiskId, MirrorId, View};
-
-/// The most regions in one reply.
-const REGIONS_MAX: u32 = 256;
-
-/// The fingerprints of up to `count` regions of a copy, from number `region` on.
-pub(in crate::shell) fn of_copy(copy: &Copy, region: u32, count: u32) -> Vec<Option<Fingerprint>> {
-    let wanted_end = region.saturating_add(count.min(REGIONS_MAX));
-    let regions = region..wanted_end.min(copy.blocks.div_ceil(REGION_BLOCKS));
-    let blocks = |region| {
-        let first = region * REGION_BLOCKS;
-        copy.addr(first)..copy.addr(copy.region_end(first))
-    };
-    copy.disk.with(|core| {
-        regions
-            .map(|region| core.summary.fingerprint(blocks(region)))
-            .collect()
-    })
-}
 
 /// Asks another copy for its fingerprints. Returns none if its node does not or cannot answer.
 pub(in crate::shell) async fn of_source(
@@ -62,12 +44,16 @@ pub(crate) async fn skip_equal(
 
     while first < copy.blocks {
         let region = first / REGION_BLOCKS;
-        let theirs = of_source(client, view, mirror, source, region, REGIONS_MAX).await;
+        let theirs = of_source(client, view, mirror, source, region, FINGERPRINTS_MAX).await;
         if theirs.is_empty() {
             break;
         }
 
-        for (ours, theirs) in of_copy(copy, region, REGIONS_MAX).into_iter().zip(theirs) {
+        for (ours, theirs) in copy
+            .fingerprints(region, FINGERPRINTS_MAX)
+            .into_iter()
+            .zip(theirs)
+        {
             if ours.is_none() || ours != theirs {
                 return first;
             }

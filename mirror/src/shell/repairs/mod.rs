@@ -6,7 +6,6 @@ pub(crate) mod compare;
 pub(crate) mod cross_check;
 pub(crate) mod fingerprints;
 pub(crate) mod older;
-pub(crate) mod progress;
 pub(crate) mod recovery;
 pub(crate) mod resync;
 pub(crate) mod scrub;

@@ -7,62 +7,10 @@
 //! Invariant: only [`Inquiry::accept_older`] makes an older version readable.
 
 use crate::api::Version;
-use crate::message::{Damage, FoundBlock, READ_BLOCKS_MAX, Reply, Request};
+use crate::message::{Damage, Request};
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
-use crate::server::disk_core::Lookup;
 use crate::shell::client::inquiry::{Inquiry, Reader, Replacement};
-use crate::shell::disk::Faulted;
-use crate::shell::server::Copy;
-use bytes::Bytes;
 use cluster::DiskId;
-
-/// Answers `Request::ReadOlder`.
-pub(in crate::shell) async fn answer(
-    copy: &Copy,
-    blocks: &[u32],
-) -> Result<(Reply, Vec<Bytes>), Reply> {
-    if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|index| *index >= copy.blocks) {
-        return Err(Reply::Refused);
-    }
-
-    let mut all = Vec::new();
-    let mut parts = Vec::new();
-    for index in blocks {
-        let read = read_from_disk(copy, *index).await;
-        let (found, data) = read.map_err(|Faulted| Reply::Faulted)?;
-        all.push(found);
-        parts.extend(data);
-    }
-    Ok((Reply::Blocks(all), parts))
-}
-
-async fn read_from_disk(copy: &Copy, index: u32) -> Result<(FoundBlock, Option<Bytes>), Faulted> {
-    let addr = copy.addr(index);
-    let (entry, mut data) = loop {
-        match copy.disk.with(|core| core.lookup_older(addr)) {
-            Lookup::Entry(entry, data) => break (entry, data),
-            Lookup::Damaged(damage) => return Ok((FoundBlock::Damaged(damage), None)),
-            // The read loads the tags.
-            Lookup::NeedTags(_) => copy.disk.read(&[addr]).await?,
-        };
-    };
-
-    if entry.has_data && data.is_none() {
-        let Some(read) = copy.disk.read_sector_of(addr).await? else {
-            return Ok((FoundBlock::Damaged(Damage::of(&entry)), None));
-        };
-        data = Some(read);
-    }
-
-    let found = FoundBlock::Block {
-        tag: entry.tag,
-        version: entry.version,
-        has_data: entry.has_data,
-        checksum: entry.checksum,
-        uncertain: false,
-    };
-    Ok((found, data))
-}
 
 /// A lost block for which a copy keeps an older version.
 pub(crate) struct OlderVersion {

@@ -31,16 +31,16 @@
 use crate::api::Version;
 use crate::events::MirrorEvent;
 use crate::format::log::RecordKind;
-use crate::format::log_note::Doubt;
 use crate::format::{block_checksum, digest, seal};
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
 use crate::server::disk_core::{DiskCore, Incoming, counter};
-use crate::shell::client::{Client, sources};
+use crate::shell::client::Client;
+use crate::shell::client::sources::sources;
 use crate::shell::disk::{Disk, Outcome};
-use crate::shell::mirror::config_sync;
 use crate::shell::repairs::clear::distrust_free_space;
 use crate::shell::repairs::compare::compare_disks;
 use crate::shell::server::Copy;
+use crate::shell::server::carriers::{Carriers, on_own_disks};
 use bytes::Bytes;
 use cluster::config::{Config, MemberState};
 use cluster::{Command, DiskId, Epoch, MirrorId, NodeId, ProposeError, View};
@@ -104,7 +104,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: b
         });
 
     crate::shell::tasks::parallel(RECONCILE_PARALLEL, work.collect()).await;
-    config_sync::on_own_disks(&client.server, config_sync::Carriers::All).await;
+    on_own_disks(&client.server, Carriers::All).await;
 
     // Excluded disks took no part in this recovery.
     for (id, disk) in client
@@ -212,18 +212,6 @@ fn behind(client: &Client, view: &View, is_from_past: bool) -> Vec<(DiskId, Epoc
         .into_iter()
         .filter_map(lack_of)
         .collect()
-}
-
-/// Whether this recovery is about to outdate a copy here, because its log was damaged. No other
-/// copy may take its uncertain groups, since these may depend on one that it has lost.
-pub(crate) fn withholds_groups(view: &View, mirror: MirrorId, copy: &Copy) -> bool {
-    let Some(node) = view.config.nodes.get(&view.me) else {
-        return false;
-    };
-    let is_doubted = copy.disk.with(|core| {
-        core.label().log_note.doubt != Doubt::None && core.label().epoch < node.recovered
-    });
-    is_doubted && copy.state == MemberState::InSync && view.config.in_sync_disks(mirror).len() > 1
 }
 
 /// Reports to the cluster that a disk is behind. If the cluster accepts the report, a newer epoch

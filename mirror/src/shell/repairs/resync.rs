@@ -26,15 +26,17 @@ mod unreadable;
 use crate::events::MirrorEvent;
 use crate::message::{Reply, Request};
 use crate::server::governor::Chore;
+use crate::shell::client::Client;
 use crate::shell::client::inquiry::Inquiry;
-use crate::shell::client::{Client, Source};
-use crate::shell::repairs::progress::Job;
+use crate::shell::client::sources::Source;
 use crate::shell::server::Copy;
 use crate::shell::server::admission::resync_chore;
+use crate::shell::server::progress::Job;
 use crate::shell::tasks::parallel;
 use cluster::config::MemberState;
 use cluster::{BoxFuture, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
 use parking_lot::Mutex;
+use source_damage::SourceDamage;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -62,6 +64,7 @@ const RETRY: Duration = Duration::from_millis(50);
 struct Work<'a> {
     client: &'a Client,
     view: &'a View,
+    source_damage: &'a SourceDamage,
     mirror: MirrorId,
     disk: DiskId,
     copy: Copy,
@@ -78,6 +81,7 @@ impl<'a> Work<'a> {
     fn new(
         client: &'a Client,
         view: &'a View,
+        source_damage: &'a SourceDamage,
         mirror: MirrorId,
         disk: DiskId,
         copy: Copy,
@@ -89,6 +93,7 @@ impl<'a> Work<'a> {
         Some(Work {
             client,
             view,
+            source_damage,
             mirror,
             disk,
             copy,
@@ -159,17 +164,17 @@ struct Shared {
 
 /// Resyncs all copies here that need it, on all disks at once. The caller drops this future when a
 /// newer epoch begins.
-pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
-    let mend_sources = client.server.source_damage.mend(client, view);
-    tokio::join!(resync_copies(client, view), mend_sources);
+pub(crate) async fn resync(client: &Client, view: &Arc<View>, source_damage: &SourceDamage) {
+    let mend_sources = source_damage.mend(client, view);
+    tokio::join!(resync_copies(client, view, source_damage), mend_sources);
 }
 
-async fn resync_copies(client: &Client, view: &Arc<View>) {
+async fn resync_copies(client: &Client, view: &Arc<View>, source_damage: &SourceDamage) {
     client.server.adopt();
     let mut queues = VecMap::<DiskId, Vec<Work<'_>>>::new();
     for (mirror, disk, copy) in client.server.copies() {
         if !copy.disk.is_faulted()
-            && let Some(work) = Work::new(client, view, mirror, disk, copy)
+            && let Some(work) = Work::new(client, view, source_damage, mirror, disk, copy)
         {
             let since = work.since;
             let _ = client.events.send(MirrorEvent::ResyncStarted {

@@ -1,251 +1,318 @@
-//! Compares all copies of some blocks, and repairs those that are damaged or outdated.
+//! The scrub of one disk: reads its copies in the order of their places, and checks each block
+//! against its tag. Only fingerprints cross the network, until something differs.
 //!
-//! Excludes: copies that are being synced (resync rewrites them), and the search for such blocks
-//! on a whole disk (`walk`).
+//! Invariants:
+//! - The place passes a block only after its check. It waits at a copy that is catching up.
+//! - A resync has checked all blocks of a new copy, so the scrub skips one that is being filled.
+//! - It also skips an outdated copy that cannot catch up, which would keep it from all later ones.
+//!
+//! Excludes: the repair (`bad_sectors`), and the schedule (`crate::format::scrub`).
 
-pub(crate) mod walk;
-
-use crate::api::MirrorError;
-use crate::events::ScrubReport;
-use crate::message::{READ_BLOCKS_MAX, Reply, Request, TagState};
-use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
+use crate::api::REGION_BLOCKS;
+use crate::events::{MirrorEvent, ScrubReport};
+use crate::format::digests::digests;
+use crate::format::scrub::{Phase, ScrubRecord};
+use crate::format::summary::{Fingerprint, fingerprint_of};
+use crate::format::{Addr, TagEntry, seal};
+use crate::server::governor::Chore;
 use crate::shell::client::Client;
-use crate::shell::client::inquiry::{Inquiry, Reader, Replacement};
-use cluster::{BlockNo, DiskId, Epoch, MirrorId};
+use crate::shell::client::mending::compare_tags;
+use crate::shell::disk::Disk;
+use crate::shell::repairs::bad_sectors::{OwnCopy, RETRY};
+use crate::shell::repairs::fingerprints;
+use crate::shell::server::{Copy, Server};
+use cluster::config::MemberState;
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, MirrorId};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
-use std::time::Duration;
+use std::sync::Arc;
 
-/// Number of comparisons before a difference in versions counts as damage. Until then, writes may
-/// be in flight.
-const TRIES: u32 = 5;
-const RETRY: Duration = Duration::from_millis(50);
+/// The blocks of one turn at the disk: 16 MiB.
+const PIECE_BLOCKS: usize = 4096;
+/// The most blocks in one read of the device: 4 MiB.
+const READ_BLOCKS: u32 = 1024;
+/// A hard disk reads this many unused blocks faster than it waits for the next request.
+const GAP_BLOCKS_MAX: u32 = 32;
 
-/// See `Mirrors::compare`. A copy that does not reply counts as a disagreement.
-pub(crate) async fn compare(
-    client: &Client,
-    first: BlockNo,
-    count: u32,
-) -> Result<bool, MirrorError> {
-    compare_tags(client, first, count, &Mutex::default()).await
-}
-
-async fn compare_tags(
-    client: &Client,
-    first: BlockNo,
-    count: u32,
-    report: &Mutex<ScrubReport>,
-) -> Result<bool, MirrorError> {
-    let view = client.ready().await?;
-    let inquiry = client.inquiry(&view, first.mirror);
-    let Some(suspects) = inquiry.compare_tags(first.index, count).await else {
-        return Ok(false);
-    };
-
-    stretch(
-        client,
-        first.mirror,
-        Vec::from_iter(suspects.differing.clone()),
-        report,
-    )
-    .await;
-    Ok(suspects.differing.is_empty())
-}
-
-/// The result of a comparison of the tags on all current copies.
-#[derive(Default)]
-pub(crate) struct TagSuspects {
-    /// The blocks on which the copies disagree.
-    pub differing: BTreeSet<u32>,
-    /// The blocks that some copy knows to be damaged or lost.
-    pub damaged: BTreeSet<u32>,
-}
-
-/// The result of a comparison of the contents on all current copies.
-#[derive(Default)]
-pub(crate) struct Mending {
-    /// The last evidence on each block, in no order.
-    pub evidence: Vec<Evidence>,
-    /// The number of copies of blocks that are repaired.
-    pub repaired: u64,
-    /// The disk of each copy of a block that still needs its repair.
-    pub unrepaired: Vec<DiskId>,
-    /// The disk of each copy of a block that is unreadable even after its repair.
-    pub worn: Vec<DiskId>,
-}
-
-impl Mending {
-    /// Reports the lost blocks, and returns their number.
-    pub(crate) fn report_lost(&self, client: &Client, mirror: MirrorId) -> u64 {
-        let mut count = 0;
-        for evidence in &self.evidence {
-            if let Verdict::Lost(damage) = evidence.verdict() {
-                client.report_lost(BlockNo::new(mirror, evidence.index), damage.owner());
-                count += 1;
-            }
+/// Runs the scrubs that a disk's record asks for, until the disk fails or the node stops.
+pub(crate) async fn run(client: Arc<Client>, id: DiskId, disk: Arc<Disk>) {
+    let mut records = disk.scrub.subscribe();
+    while records.wait_for(ScrubRecord::is_running).await.is_ok() {
+        let walk = Walk {
+            client: &client,
+            id,
+            disk: &disk,
+            number: disk.scrub.borrow().number,
+        };
+        disk.retry_bad_sectors();
+        tokio::select! {
+            biased;
+            _ = records.wait_for(|record| !walk.may_continue(record)) => {}
+            ended = walk.finish() => if ended.is_none() {
+                return;
+            },
         }
-        count
     }
 }
 
-/// Repairs the copies of some blocks, and reports the lost ones. A block that a copy has not
-/// answered for counts as unrepaired, because nothing has verified it.
-pub(crate) async fn stretch(
-    client: &Client,
-    mirror: MirrorId,
-    blocks: Vec<u32>,
-    report: &Mutex<ScrubReport>,
-) {
-    for some in blocks.chunks(READ_BLOCKS_MAX) {
-        let Ok(view) = client.ready().await else {
-            report.lock().unrepaired += some.len() as u64;
+/// Sums up the scrubs of a node's working disks.
+pub(crate) fn report(server: &Server) -> ScrubReport {
+    let copies = server.copies();
+    let mut report = ScrubReport::default();
+    let mut phases = Vec::new();
+    for (id, disk) in server.disks() {
+        if disk.is_faulted() {
             continue;
-        };
-        let mending = client.inquiry(&view, mirror).mend(some).await;
-        mending.report_lost(client, mirror);
+        }
 
-        let mut report = report.lock();
-        report.repaired += mending.repaired;
-        report.unrepaired += (mending.unrepaired.len() + mending.worn.len()) as u64;
-        for evidence in &mending.evidence {
-            report.unrepaired += match evidence.verdict() {
-                Verdict::Lost(_) => evidence.others.len() as u64,
-                Verdict::Unknown => 1,
-                Verdict::Intact(_) | Verdict::NeverWritten => evidence.is_incomplete.into(),
+        let record = *disk.scrub.borrow();
+        phases.push(record.phase);
+        report.running |= record.is_running();
+        report.paused |= record.is_paused;
+        report.checked = report.checked.saturating_add(record.checked);
+        report.repaired = report.repaired.saturating_add(record.repaired);
+        report.unrepaired = report.unrepaired.saturating_add(record.unrepaired);
+
+        for (_, _, copy) in copies.iter().filter(|(_, on, _)| *on == id) {
+            let blocks = u64::from(copy.blocks);
+            report.looked += match record.phase {
+                Phase::Never => continue,
+                Phase::Finished => blocks,
+                _ => record.place.saturating_sub(copy.base).min(blocks),
             };
+            report.blocks += blocks;
         }
     }
+
+    report.stopped = phases.contains(&Phase::Stopped);
+    let has_rest = report.stopped || phases.contains(&Phase::Unfinished);
+    report.finished = !has_rest && (phases.is_empty() || phases.contains(&Phase::Finished));
+    report
 }
 
-impl Inquiry<'_> {
-    /// The tags of a range from the epoch `since` on, and the damaged ones. `None` if the disk does
-    /// not answer.
-    pub(crate) async fn changes(
+/// One scrub of one disk. Its steps return `None` if the disk has failed, or the node stops.
+struct Walk<'a> {
+    client: &'a Client,
+    id: DiskId,
+    disk: &'a Arc<Disk>,
+    number: u64,
+}
+
+impl Walk<'_> {
+    fn may_continue(&self, record: &ScrubRecord) -> bool {
+        record.is_running() && record.number == self.number
+    }
+
+    fn record(&self, change: impl FnOnce(&mut ScrubRecord)) {
+        self.disk.scrub.send_modify(|record| {
+            if self.may_continue(record) {
+                change(record);
+            }
+        });
+    }
+
+    fn advance(&self, place: Addr, found: ScrubReport) {
+        self.record(|record| {
+            record.place = place;
+            record.checked = record.checked.saturating_add(found.checked);
+            record.repaired = record.repaired.saturating_add(found.repaired);
+            record.unrepaired = record.unrepaired.saturating_add(found.unrepaired);
+        });
+    }
+
+    async fn finish(&self) -> Option<()> {
+        // The log and the dirty tags would hide the bad sectors below them.
+        self.disk.checkpoint_detached().await.then_some(())?;
+        loop {
+            // An order takes effect here, even if no step has had to wait.
+            tokio::task::yield_now().await;
+            // Only a member knows its copies.
+            self.client.ready().await.ok()?;
+            self.client.server.adopt();
+            if self.disk.is_faulted() {
+                return None;
+            }
+
+            let place = self.disk.scrub.borrow().place;
+            let Some((mirror, copy)) = self.copy_from(place) else {
+                break;
+            };
+            let end = copy.addr(copy.blocks);
+            let rest = place.max(copy.base)..end;
+            let next = self.disk.with(|core| {
+                // The scrub also checks the summary, so it does not rely on that alone.
+                let written = core.summary.skip_unwritten(rest.clone());
+                core.bitmap.skip_empty(rest.start..written)
+            });
+
+            if next == end || self.own(mirror).stays_outdated(copy.state) {
+                self.advance(end, ScrubReport::default());
+            } else if copy.state == MemberState::InSync {
+                self.check_region(mirror, &copy, (next - copy.base) as u32)
+                    .await?;
+            } else {
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+
+        self.disk.recheck_worn_blocks().await.ok()?;
+        self.record(ScrubRecord::finish);
+        self.disk.save_due.notify_one();
+        let report = report(&self.client.server);
+        if !report.running {
+            let _ = self
+                .client
+                .events
+                .send(MirrorEvent::ScrubFinished { report });
+        }
+        Some(())
+    }
+
+    fn own(&self, mirror: MirrorId) -> OwnCopy<'_> {
+        OwnCopy {
+            client: self.client,
+            disk: self.id,
+            mirror,
+        }
+    }
+
+    /// The disk's first copy that ends behind a place.
+    fn copy_from(&self, place: Addr) -> Option<(MirrorId, Copy)> {
+        let copies = self.client.server.copies().into_iter();
+        copies
+            .filter(|(_, disk, copy)| *disk == self.id && copy.addr(copy.blocks) > place)
+            .min_by_key(|(_, _, copy)| copy.base)
+            .map(|(mirror, _, copy)| (mirror, copy))
+    }
+
+    /// Checks the rest of a region, from block `next` on.
+    async fn check_region(&self, mirror: MirrorId, copy: &Copy, mut next: u32) -> Option<()> {
+        let first = next - next % REGION_BLOCKS;
+        let count = copy.region_end(first) - first;
+        let turn = self.disk.governor.turn(Chore::Scrub).await;
+        let reading = copy.disk.verified_tags(copy.addr(first), count);
+        let tags = reading.await.ok()?;
+        drop(turn);
+
+        // Slow tags may have made the disk drop out, and the comparison would then leave it out.
+        let own = self.own(mirror);
+        own.until_back().await?;
+        let region = BlockNo::new(mirror, first);
+        let found = self.compare(region, count, fingerprint_of(&tags)).await?;
+        self.advance(copy.addr(next), found);
+
+        for piece in tags[(next - first) as usize..].chunks(PIECE_BLOCKS) {
+            let _repairing = self.disk.repairing.lock().await;
+            let suspects = self.find_suspects(mirror, copy, next, piece).await;
+            let mut found = own.repair(copy, &suspects, Chore::Scrub).await?;
+            let is_used = |tag: &&Option<TagEntry>| tag.is_none_or(|tag| tag.is_allocated());
+            found.checked = piece.iter().filter(is_used).count() as u64;
+
+            next += piece.len() as u32;
+            self.advance(copy.addr(next), found);
+        }
+        Some(())
+    }
+
+    /// Compares a region with the other copies, and repairs those that have missed a write.
+    async fn compare(
         &self,
-        disk: DiskId,
-        blocks: Range<u32>,
-        since: Epoch,
-    ) -> Option<BTreeMap<u32, TagState>> {
-        let request = Request::Changed {
-            mirror: self.mirror,
-            first: blocks.start,
-            count: blocks.len() as u32,
-            since,
-        };
-        let (Reply::Changed(changes), _) = self.ask(disk, request).await? else {
-            return None;
-        };
-        Some(changes.iter().map(|c| (c.index, c.state())).collect())
-    }
-
-    /// Compares the tags of a range on all current copies. `None` if one does not answer.
-    pub(crate) async fn compare_tags(&self, first: u32, count: u32) -> Option<TagSuspects> {
-        let mut copies = Vec::new();
-        for source in self.client.sources(self.view, self.mirror, 0) {
-            let blocks = first..first.saturating_add(count);
-            copies.push(self.changes(source.disk, blocks, Epoch(0)).await?);
-        }
-
-        let mut suspects = TagSuspects::default();
-        for (index, state) in copies.iter().flatten() {
-            if *state == TagState::Damaged {
-                suspects.damaged.insert(*index);
-            }
-            if copies.iter().any(|other| other.get(index) != Some(state)) {
-                suspects.differing.insert(*index);
-            }
-        }
-        (!copies.is_empty()).then_some(suspects)
-    }
-
-    /// Reads all current copies of some blocks, and repairs those that are damaged or outdated.
-    pub(crate) async fn mend(&self, blocks: &[u32]) -> Mending {
-        let sources = self.client.reachable(self.view, self.mirror, 0);
-        let is_copy_away = sources.len() < self.view.config.in_sync_disks(self.mirror).len();
-        let mut mending = Mending::default();
-        let mut blocks = blocks.to_vec();
-
-        for attempt in 1..=TRIES {
-            let mut repairs = Vec::new();
-            let mut markers = Vec::new();
-            let asked = std::mem::take(&mut blocks);
-            for mut evidence in self.read(Reader::Scrub, &sources, asked).await {
-                evidence.is_incomplete |= is_copy_away;
-                let may_be_moving = self.may_be_moving(&evidence);
-                if may_be_moving && attempt < TRIES {
-                    blocks.push(evidence.index);
-                    continue;
+        first: BlockNo,
+        count: u32,
+        ours: Option<Fingerprint>,
+    ) -> Option<ScrubReport> {
+        let Walk { client, .. } = self;
+        let region = first.index / REGION_BLOCKS;
+        let found = Mutex::default();
+        loop {
+            let view = client.ready().await.ok()?;
+            let mut all_agree = true;
+            for source in client.sources(&view, first.mirror, 0) {
+                if source.disk != self.id {
+                    let theirs =
+                        fingerprints::of_source(client, &view, first.mirror, source, region, 1);
+                    all_agree &= ours.is_some() && theirs.await == [ours];
                 }
-
-                // The writer of a version in flight brings it to all copies itself.
-                if !may_be_moving || evidence.in_flight.is_none() {
-                    if let Some((block, wrong)) = evidence.repairs() {
-                        repairs.extend(wrong.iter().map(|copy| Replacement::of(*copy, &block)));
-                    }
-                    markers.extend(self.markers_for(&evidence));
-                }
-                mending.evidence.push(evidence);
             }
-
-            self.write_repairs(repairs, markers, &mut mending).await;
-            if blocks.is_empty() {
+            if all_agree {
                 break;
             }
-            tokio::time::sleep(RETRY).await;
-        }
-        mending
-    }
 
-    /// Whether a write in flight could explain why a healthy copy differs from another one.
-    fn may_be_moving(&self, evidence: &Evidence) -> bool {
-        let states = || evidence.states().map(|(_, state)| state);
-        let newest = states().map(CopyState::version).max().unwrap_or_default();
-        let lags = |state: CopyState| state.is_readable() && state.version() != newest;
-        newest.epoch() >= self.view.epoch() && states().any(lags)
-    }
-
-    /// Marks a lost block on the copies that would hide the loss if they were the only ones.
-    fn markers_for(&self, evidence: &Evidence) -> Vec<Replacement> {
-        let Verdict::Lost(damage) = evidence.verdict() else {
-            return Vec::new();
-        };
-        let older = evidence.newest.as_ref().map(|(_, block)| block);
-        let epoch = self.view.epoch();
-        let marker = StoredBlock::marker(self.mirror, evidence.index, damage, epoch, older);
-        let hiding = evidence.states().filter(|(_, state)| state.is_readable());
-        hiding.map(|copy| Replacement::of(copy, &marker)).collect()
-    }
-
-    async fn write_repairs(
-        &self,
-        repairs: Vec<Replacement>,
-        markers: Vec<Replacement>,
-        mending: &mut Mending,
-    ) {
-        let place = |one: &Replacement| (one.disk, one.block.slot.index);
-        let mut left = BTreeSet::from_iter(repairs.iter().chain(&markers).map(place));
-        let mut written = BTreeMap::<DiskId, Vec<u32>>::new();
-        for (disk, index) in self.replace(repairs).await.iter().map(place) {
-            written.entry(disk).or_default().push(index);
-        }
-        for one in self.replace(markers).await {
-            left.remove(&place(&one));
-        }
-
-        for (disk, blocks) in written {
-            let Some(worn) = self.read_back(disk, blocks.clone()).await else {
-                continue;
-            };
-            for index in blocks {
-                left.remove(&(disk, index));
-                if worn.contains(&index) {
-                    mending.worn.push(disk);
-                } else {
-                    mending.repaired += 1;
-                }
+            compare_tags(client, first, count, &found).await.ok()?;
+            // A new epoch ends the requests of the old one.
+            if client.ready().await.ok()?.epoch() == view.epoch() {
+                break;
             }
         }
-        mending.unrepaired.extend(left.iter().map(|(disk, _)| disk));
+
+        // The check of the contents meets the blocks again that are beyond repair.
+        Some(ScrubReport {
+            repaired: found.into_inner().repaired,
+            ..ScrubReport::default()
+        })
     }
+
+    /// Finds the blocks of a piece whose homes do not match these tags. Such a block is damaged, or
+    /// has changed since, or has its contents in the log.
+    async fn find_suspects(
+        &self,
+        mirror: MirrorId,
+        copy: &Copy,
+        first: u32,
+        tags: &[Option<TagEntry>],
+    ) -> Vec<u32> {
+        let mut suspects = Vec::new();
+        let mut stored = Vec::new();
+        for (tag, index) in tags.iter().zip(first..) {
+            match tag {
+                Some(tag) if tag.lost => suspects.push(index),
+                Some(tag) if !tag.is_allocated() => {}
+                Some(tag) if tag.has_data => stored.push((index, tag)),
+                Some(tag) if seal(mirror, index, tag.version, &tag.tag, None) == tag.checksum => {}
+                _ => suspects.push(index),
+            }
+        }
+        if stored.is_empty() {
+            return suspects;
+        }
+
+        let device = self.disk.device();
+        let data_start = self.disk.with(|core| core.geometry.data_start);
+        let runs = stored.chunk_by(|(a, _), (b, _)| {
+            b - a <= GAP_BLOCKS_MAX && a / READ_BLOCKS == b / READ_BLOCKS
+        });
+        let mut reads = Vec::new();
+        let turn = self.disk.governor.turn(Chore::Scrub).await;
+        for run in runs {
+            let start = run[0].0;
+            let blocks = (run[run.len() - 1].0 - start + 1) as usize;
+            let read = device.read(data_start + copy.addr(start), blocks).await;
+            // No tag matches empty contents, so a failed read makes its whole run suspect.
+            reads.push((run, read.unwrap_or_default()));
+        }
+        drop(turn);
+
+        for (run, bytes) in reads {
+            suspects.extend(mismatches(mirror, run, &bytes));
+            // The hashing of a whole piece would hold up other tasks.
+            tokio::task::yield_now().await;
+        }
+        suspects
+    }
+}
+
+/// The blocks of a run whose contents do not match their tags. `bytes` begins at its first block.
+fn mismatches(mirror: MirrorId, run: &[(u32, &TagEntry)], bytes: &[u8]) -> Vec<u32> {
+    let mut contents = Vec::with_capacity(run.len());
+    for (index, _) in run {
+        let at = (index - run[0].0) as usize * BLOCK_SIZE;
+        contents.push(bytes.get(at..at + BLOCK_SIZE).unwrap_or_default());
+    }
+
+    let mut found = Vec::new();
+    for ((index, tag), digest) in run.iter().zip(digests(&contents)) {
+        if seal(mirror, *index, tag.version, &tag.tag, Some(&digest)) != tag.checksum {
+            found.push(*index);
+        }
+    }
+    found
 }

@@ -5,9 +5,10 @@
 //! Excludes: the fence (`server`).
 
 use super::Copy;
-use crate::api::{Space, Version};
+use crate::api::{Ownership, Space, Version, WriteGroup};
 use crate::format::{Digest, TagEntry};
-use crate::message::{Change, FoundBlock, FoundTag, READ_BLOCKS_MAX, Reply, TAGS_MAX};
+use crate::message::{Change, Damage, FoundBlock, FoundTag, READ_BLOCKS_MAX, Reply, TAGS_MAX};
+use crate::server::disk_core::Lookup;
 use crate::shell::disk::{Disk, Faulted, Got, ReadEffort, Unread};
 use bytes::Bytes;
 use cluster::{Epoch, MirrorId};
@@ -58,6 +59,51 @@ pub(super) async fn read(
     Ok((Reply::Blocks(found), parts))
 }
 
+/// Reads the older versions that lost blocks keep.
+pub(super) async fn read_older(copy: &Copy, blocks: &[u32]) -> Result<(Reply, Vec<Bytes>), Reply> {
+    if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|index| *index >= copy.blocks) {
+        return Err(Reply::Refused);
+    }
+
+    let mut all = Vec::new();
+    let mut parts = Vec::new();
+    for index in blocks {
+        let read = older_version(copy, *index).await;
+        let (found, data) = read.map_err(|Faulted| Reply::Faulted)?;
+        all.push(found);
+        parts.extend(data);
+    }
+    Ok((Reply::Blocks(all), parts))
+}
+
+async fn older_version(copy: &Copy, index: u32) -> Result<(FoundBlock, Option<Bytes>), Faulted> {
+    let addr = copy.addr(index);
+    let (entry, mut data) = loop {
+        match copy.disk.with(|core| core.lookup_older(addr)) {
+            Lookup::Entry(entry, data) => break (entry, data),
+            Lookup::Damaged(damage) => return Ok((FoundBlock::Damaged(damage), None)),
+            // The read loads the tags.
+            Lookup::NeedTags(_) => copy.disk.read(&[addr]).await?,
+        };
+    };
+
+    if entry.has_data && data.is_none() {
+        let Some(read) = copy.disk.read_sector_of(addr).await? else {
+            return Ok((FoundBlock::Damaged(Damage::of(&entry)), None));
+        };
+        data = Some(read);
+    }
+
+    let found = FoundBlock::Block {
+        tag: entry.tag,
+        version: entry.version,
+        has_data: entry.has_data,
+        checksum: entry.checksum,
+        uncertain: false,
+    };
+    Ok((found, data))
+}
+
 /// Reports the tags of a range.
 pub(super) async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Reply, Reply> {
     let entries = entries(copy, first, count).await?;
@@ -96,6 +142,58 @@ pub(super) async fn changed(
         }
     }
     Ok(Reply::Changed(changes))
+}
+
+/// Reports the inodes and histories with a counter above `counter`, in the next region that may have
+/// any.
+pub(super) async fn newer(copy: &Copy, first: u32, counter: u64) -> Reply {
+    let area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
+    // The bitmap has no checksum, so only the summary may skip a region.
+    let start = copy
+        .disk
+        .with(|core| core.summary.skip_up_to(area, counter));
+    let first = (start - copy.base) as u32;
+    let next = copy.region_end(first);
+
+    let Ok(entries) = copy.disk.tags(start, next - first).await else {
+        return Reply::Faulted;
+    };
+
+    let mut newer = Vec::new();
+    for (entry, index) in entries.into_iter().zip(first..) {
+        if entry.is_none_or(|entry| entry.tag.kind.is_tracked()) {
+            let own = entry.map_or(u64::MAX, |entry| entry.version.counter());
+            newer.extend((own > counter).then(|| (index, entry.map(|entry| entry.tag))));
+        }
+    }
+
+    Reply::Newer(newer, next)
+}
+
+/// Reports the blocks that may not belong to the inodes that claim them.
+pub(super) async fn owners(copy: &Copy, claims: &[Ownership]) -> Reply {
+    let weight: usize = claims
+        .iter()
+        .map(|claim| WriteGroup::weight_of(claim.len).max(1))
+        .sum();
+    if weight > WriteGroup::BLOCKS_MAX || !claims.iter().all(|claim| claim.lies_within(copy.blocks))
+    {
+        return Reply::Refused;
+    }
+
+    let blocks = claims
+        .iter()
+        .flat_map(|claim| claim.indexes().map(|index| (copy.addr(index), claim.owner)));
+    let Ok(others) = copy.disk.not_owned(blocks.collect()).await else {
+        return Reply::Faulted;
+    };
+
+    Reply::Owners(
+        others
+            .into_iter()
+            .map(|(addr, is_certain)| ((addr - copy.base) as u32, is_certain))
+            .collect(),
+    )
 }
 
 /// Reports the copy's free space.

@@ -3,17 +3,31 @@
 use super::Copy;
 use crate::api::REGION_BLOCKS;
 use crate::format::block_checksum;
-use crate::format::summary::fingerprint_of;
-use crate::message::{InspectionDepth, Reply};
+use crate::format::summary::{Fingerprint, fingerprint_of};
+use crate::message::{FINGERPRINTS_MAX, InspectionDepth, Reply};
 use crate::server::governor::Chore;
 use crate::shell::disk::{Faulted, Got, ReadEffort};
-use crate::shell::repairs::fingerprints;
 use cluster::MirrorId;
 
 /// The most blocks that one turn at the disk reads: 4 MiB.
 const TURN_BLOCKS_MAX: usize = 1024;
 
 impl Copy {
+    /// The fingerprints of up to `count` regions, from number `region` on.
+    pub(crate) fn fingerprints(&self, region: u32, count: u32) -> Vec<Option<Fingerprint>> {
+        let wanted_end = region.saturating_add(count.min(FINGERPRINTS_MAX));
+        let regions = region..wanted_end.min(self.blocks.div_ceil(REGION_BLOCKS));
+        let blocks = |region| {
+            let first = region * REGION_BLOCKS;
+            self.addr(first)..self.addr(self.region_end(first))
+        };
+        self.disk.with(|core| {
+            regions
+                .map(|region| core.summary.fingerprint(blocks(region)))
+                .collect()
+        })
+    }
+
     /// Answers `Request::Inspect`.
     pub(super) async fn inspect(
         &self,
@@ -21,7 +35,7 @@ impl Copy {
         region: u32,
         depth: InspectionDepth,
     ) -> Result<Reply, Faulted> {
-        let Some(mut fingerprint) = fingerprints::of_copy(self, region, 1).pop() else {
+        let Some(mut fingerprint) = self.fingerprints(region, 1).pop() else {
             return Ok(Reply::Refused);
         };
         let chore = match depth {

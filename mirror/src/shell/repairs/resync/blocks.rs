@@ -74,7 +74,7 @@ impl Work<'_> {
 
     pub(super) fn note_source_damage(&self, index: u32) {
         let block = BlockNo::new(self.mirror, index);
-        self.client.server.source_damage.note(block);
+        self.source_damage.note(block);
     }
 
     /// Waits until the copy has received versions from their writers. If it copied them from the

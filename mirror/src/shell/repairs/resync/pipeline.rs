@@ -15,7 +15,7 @@ use crate::api::{Kind, Version};
 use crate::events::MirrorEvent;
 use crate::message::{READ_BLOCKS_MAX, TAGS_MAX};
 use crate::shell::repairs::fingerprints::skip_equal;
-use crate::shell::repairs::progress::{Attempt, ResyncAdvance};
+use crate::shell::server::progress::{Attempt, ResyncAdvance};
 use crate::shell::tasks::in_order;
 use cluster::BoxFuture;
 use std::time::Duration;

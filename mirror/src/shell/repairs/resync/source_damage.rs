@@ -3,7 +3,7 @@
 
 use crate::message::READ_BLOCKS_MAX;
 use crate::shell::client::Client;
-use crate::shell::repairs::scrub::stretch;
+use crate::shell::client::mending::mend_blocks;
 use crate::shell::server::admission::resync_chore;
 use cluster::{BlockNo, View};
 use parking_lot::Mutex;
@@ -36,7 +36,7 @@ impl SourceDamage {
 
             for some in of_mirror.chunks(READ_BLOCKS_MAX) {
                 let indexes = some.iter().map(|block| block.index).collect();
-                stretch(client, mirror, indexes, &Mutex::default()).await;
+                mend_blocks(client, mirror, indexes, &Mutex::default()).await;
                 for block in some {
                     self.0.lock().remove(block);
                 }

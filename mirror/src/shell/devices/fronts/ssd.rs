@@ -14,8 +14,7 @@ use crate::format::halves::{
     front_blocks, length,
 };
 use crate::format::{Geometry, Label, OpenError, read_label, read_label_copy, write_zeros};
-use crate::shell::devices::segmented::blocks_in;
-use crate::shell::devices::watched::{WatchedDevice, require_size};
+use crate::shell::devices::watched::{WatchedDevice, blocks_in, require_size};
 use bytes::Bytes;
 use cluster::buffer::Buffer;
 use cluster::unflushed::is_no_space;
