@@ -3,7 +3,7 @@
 //! The other nodes recognize a clone only while its original runs. So the clone notes their refusal
 //! in its state directory, and does not try again when the original reboots.
 
-use node::failure::{Context, Failure, Outcome, bail};
+use failure::{Context, Failure, Outcome, bail};
 use std::io::ErrorKind;
 use std::path::Path;
 

@@ -8,8 +8,8 @@
 use crate::settings::Settings;
 use crate::small_files::SmallFile;
 use node::Node;
-use node::report::size::duration;
-use node::report::status::{Problem, ProblemCode};
+use reports::size::duration;
+use reports::status::{Problem, ProblemCode};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use cluster::config::stored::encode_2;
 use cluster::testing::decoders::{config, inspect};
 use cluster::testing::fuzz::{Decoder, encode, ones, variants};
 use mirror::config_copy;
-use node::report::answer::Answer;
+use reports::answer::Answer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -42,8 +42,8 @@ pub fn all() -> Vec<Decoder> {
         ),
         Decoder::new(
             "losses",
-            json::<node::report::losses::Record>,
-            [to_json(ones::<node::report::losses::Record>())],
+            json::<reports::losses::Record>,
+            [to_json(ones::<reports::losses::Record>())],
         ),
         Decoder::new(
             "redis",

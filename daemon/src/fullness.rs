@@ -7,14 +7,14 @@
 
 use crate::quotas::FullAccounts;
 use node::Node;
-use node::report::answer::Answer;
-use node::report::names::show_name;
-use node::report::quotas::{QuotaStatus, Subject};
-use node::report::size::{duration, human};
-use node::report::snapshots::SnapshotOrder;
-use node::report::status::{FsStatus, Problem, ProblemCode, Status};
-use node::report::volumes::{full_name, name_in};
 use parking_lot::Mutex;
+use reports::answer::Answer;
+use reports::names::show_name;
+use reports::quotas::{QuotaStatus, Subject};
+use reports::size::{duration, human};
+use reports::snapshots::SnapshotOrder;
+use reports::status::{FsStatus, Problem, ProblemCode, Status};
+use reports::volumes::{full_name, name_in};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! Looks at this machine's storage for `status`. Storage can hang, so `status` never waits for a
 //! look.
 //!
-//! Excludes: the judgement of the findings (`node::report::status`).
+//! Excludes: the judgement of the findings (`reports::status`).
 
 use crate::disks::backing;
 use crate::disks::ssds::Ssds;
 use node::Node;
-use node::report::status::{Hardware, SystemDisk};
+use reports::status::{Hardware, SystemDisk};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};

@@ -8,10 +8,10 @@ pub mod spool;
 
 use crate::settings::Settings;
 use crate::small_files::{Lazy, SmallFile};
-use node::report::history::{CommandOutcome, Happening, HistoryEntry, HistoryReport};
-use node::report::status::{SCHEMA_VERSION, Status};
 use node::{LoggedEntry, Node};
 use problems::ProblemChanges;
+use reports::history::{CommandOutcome, Happening, HistoryEntry, HistoryReport};
+use reports::status::{SCHEMA_VERSION, Status};
 use spool::Spool;
 use std::io;
 use std::path::PathBuf;

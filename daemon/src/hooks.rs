@@ -12,8 +12,8 @@ mod troubles;
 pub(crate) use troubles::HookTroubles;
 
 use linux::look::{self, patiently};
-use node::report::events::{Event, EventLog};
-use node::report::names::show_name;
+use reports::events::{Event, EventLog};
+use reports::names::show_name;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -223,7 +223,7 @@ async fn run(program: &Path, event: &Event, cluster: &str, node: &str) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::report::events::Kind;
+    use reports::events::Kind;
     use std::os::unix::fs::PermissionsExt;
     use std::sync::Arc;
 

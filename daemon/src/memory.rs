@@ -5,8 +5,8 @@
 
 use linux::look;
 use linux::mounts::Mounted;
-use node::report::size::human;
 use node::{CACHE_BYTES_MIN, Memory, Node};
+use reports::size::human;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -2,6 +2,7 @@
 //! that got the same pid.
 
 use crate::settings::Settings;
+use failure::{Context, Failure, Outcome};
 use linux::look::{self, Look};
 use linux::procfs::Stat;
 use nix::fcntl::AT_FDCWD;
@@ -9,7 +10,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::Pid;
-use node::failure::{Context, Failure, Outcome};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};

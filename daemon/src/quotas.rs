@@ -8,14 +8,14 @@
 
 use cluster::config::LimitKind;
 use cluster::{FsId, VecSet};
+use failure::{Failure, Outcome, bail};
 use linux::socket::Peer;
-use node::failure::{Failure, Outcome, bail};
-use node::report::quotas::{QuotaList, QuotaStatus, Subject};
-use node::report::status::{MountInfo, Problem, ProblemCode};
-use node::report::tenancies::TenancyStanding;
-use node::report::volumes::{VolumeStatus, name_in};
 use node::{Accounts, Node};
 use parking_lot::Mutex;
+use reports::quotas::{QuotaList, QuotaStatus, Subject};
+use reports::status::{MountInfo, Problem, ProblemCode};
+use reports::tenancies::TenancyStanding;
+use reports::volumes::{VolumeStatus, name_in};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! page.
 
 use cluster::shell::meter::Reading;
-use node::report::answer::Work;
-use node::report::status::SCHEMA_VERSION;
+use reports::answer::Work;
+use reports::status::SCHEMA_VERSION;
 use serde::Serialize;
 
 /// The activity between two readings.

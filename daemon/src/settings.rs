@@ -14,7 +14,7 @@ pub use listen::set_listen;
 pub use units::UnitPattern;
 pub(crate) use units::{is_unit_name, matches_unit};
 
-use node::failure::{Context, Failure, Outcome};
+use failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::path::{Path, PathBuf};

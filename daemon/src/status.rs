@@ -5,7 +5,7 @@ use crate::mounts::report::{delegations, events, hidden, twice};
 use crate::{fullness, quotas, timeouts};
 use cluster::shell::clock::unix_seconds;
 use cluster::shell::heap;
-use node::report::status::Status;
+use reports::status::Status;
 use std::time::Duration;
 
 /// How long the background reuses a reading of the quotas. That is less than a problem must last,
@@ -59,7 +59,7 @@ impl Commands {
         services.add_to(&mut status);
         self.report_addresses(&mut status);
         if status.current {
-            node::report::volumes::add_to(&mut status, volumes, drivers);
+            reports::volumes::add_to(&mut status, volumes, drivers);
             fullness::add_quota_notes(&mut status, &quotas);
             for problem in self.quotas.lost_limits(&self.node) {
                 status.raise(problem);

@@ -1,7 +1,7 @@
 //! Reports the kernel's time limits for FUSE requests. They abort a mount that merely waits for its
 //! cluster, or for a lock.
 
-use node::report::status::{Problem, ProblemCode, Status};
+use reports::status::{Problem, ProblemCode, Status};
 use std::path::Path;
 
 /// Adds the problem to the status of a node that has mounts.

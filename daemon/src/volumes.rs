@@ -6,11 +6,11 @@
 
 use crate::process::Process;
 use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
+use failure::{Context, Outcome, bail};
 use linux::Device;
 use linux::look::{self, IfKnown};
 use linux::mounts::Mounted;
 use nix::sys::signal::Signal;
-use node::failure::{Context, Outcome, bail};
 use serde::Deserialize;
 use services::shell::{ask_systemd, is_unanswered, systemctl};
 use std::io::ErrorKind;

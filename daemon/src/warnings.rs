@@ -4,7 +4,7 @@
 use crate::hooks;
 use crate::settings::Settings;
 use consensus::shell::state;
-use node::report::size::human;
+use reports::size::human;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 

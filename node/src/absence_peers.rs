@@ -5,9 +5,9 @@
 
 use crate::node::Node;
 use crate::questions::{GrantsReply, Reply, UsedReply};
-use crate::report::events::Kind;
-use crate::report::status::{Problem, ProblemCode, node_name};
 use cluster::{BoxFuture, Config, Epoch, NodeId, VecMap};
+use reports::events::Kind;
+use reports::status::{Problem, ProblemCode, node_name};
 use sld::absence::{COURTESY_TIME, Used, UsedAfter};
 use sld::{Claim, Grant, Granted, ObjectId, Return};
 use std::collections::BTreeSet;

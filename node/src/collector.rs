@@ -5,17 +5,17 @@
 //!
 //! Excludes: deciding what counts as garbage (`fs::upkeep::gc`).
 
-use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, in_full};
 use crate::questions::GcReply;
-use crate::report::answer::{Answer, TaskAction, TaskReport, TaskState};
-use crate::report::check::summary;
-use crate::report::events::Kind;
-use crate::report::status::SCHEMA_VERSION;
 use cluster::{FsId, watch};
+use failure::{Context, Failure, Outcome, bail};
 use fs::FileSystem;
 use fs::upkeep::gc::{GcOptions, GcReport};
 use parking_lot::Mutex;
+use reports::answer::{Answer, TaskAction, TaskReport, TaskState};
+use reports::check::summary;
+use reports::events::Kind;
+use reports::status::SCHEMA_VERSION;
 use sld::{Mode, ObjectId, TokenSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;

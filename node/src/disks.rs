@@ -7,15 +7,15 @@ pub(crate) mod idle;
 pub(crate) mod inventory;
 pub(crate) mod probes;
 
-use crate::admin::departures::{require_movable, require_replaceable};
-use crate::admin::sole_copies::keeping_sole_copies;
-use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Node, RETRY};
-use crate::report::events::Kind;
-use crate::report::status;
 use cluster::config::{Applied, Command, Config, DiskHealth, Drainee};
 use cluster::{DiskId, NodeId, View, watch};
+use failure::{Context, Failure, Outcome, bail};
 use mirror::{OpenDisk, config_copy};
+use reports::events::Kind;
+use reports::rules::departures::{require_movable, require_replaceable};
+use reports::rules::sole_copies::keeping_sole_copies;
+use reports::status;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn absent_disks_are_reported_missing() {
-        let mut config = crate::testing::three();
+        let mut config = reports::testing::three();
         assert_eq!(missing(&config, NodeId(2), &BTreeMap::new()), [DiskId(2)]);
         let own = BTreeMap::from([(config.disks[&DiskId(2)].uuid, None)]);
         assert!(missing(&config, NodeId(2), &own).is_empty());

@@ -1,19 +1,19 @@
 //! Collects the facts for `status` and `top`, and answers the questions of other nodes.
 
-use crate::failure::{Cause, Failure};
 use crate::node::Node;
 use crate::questions::{
     DeadReply, Envelope, GcReply, Heard, HistoryReply, HoldersReply, LoadReply, LocksReply,
     LossesReply, NodeFacts, ProbeReply, PromiseReply, Question, Reply, ServicesReply,
     SnapshotReply, UsedReply,
 };
-use crate::report::answer::{TaskAction, Waits, Work};
-use crate::report::status::{
-    Build, DiskFacts, Facts, Hardware, MountInfo, SCHEMA_VERSION, SpaceUse, Status,
-};
-use crate::report::{resyncs, status};
 use cluster::NodeId;
 use cluster::config::Config;
+use failure::{Cause, Failure};
+use reports::answer::{TaskAction, Waits, Work};
+use reports::status::{
+    Build, DiskFacts, Facts, Hardware, MountInfo, SCHEMA_VERSION, SpaceUse, Status,
+};
+use reports::{resyncs, status};
 use sld::Disk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

@@ -5,10 +5,10 @@
 //!
 //! Excludes: the rise of an older cluster to [`Level::FLOOR`] (`upgrade`).
 
-use crate::failure::{Outcome, bail};
 use crate::node::Node;
 use crate::questions::ProgramLevel;
 use cluster::config::Level;
+use failure::{Outcome, bail};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Opens the file systems on this node, and flushes them.
 
-use crate::failure::{Context, Outcome, bail};
-use crate::node::{NEWS_TIME_MAX, Node, time};
+use crate::node::{NEWS_TIME_MAX, Node};
 use crate::notice::Notice;
 use cluster::config::Config;
 use cluster::{FsId, View, watch};
+use failure::{Context, Outcome, bail};
 use fs::{FileSystem, FsError};
 use sld::{DiskError, FlushTarget};
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl Node {
         let opened = open.get_or_try_init(async || {
             let mount = || {
                 let host = self.host.clone();
-                let clock = Arc::new(move || time(host.wall_ns()));
+                let clock = Arc::new(move || fs::Time::from_nanos(host.wall_ns()));
                 FileSystem::mount(Arc::new(self.sld.disk(id)), clock)
             };
             let fs = Arc::new(self.across_reverts(id, mount).await?);

@@ -3,11 +3,11 @@
 
 use crate::node::Node;
 use crate::questions::LocksReply;
-use crate::report::locks::{DatabaseWait, Lock, LockReport};
-use crate::report::names::{show_name, show_path};
-use crate::report::status::{SCHEMA_VERSION, node_name};
 use cluster::config::Config;
 use fs::Ino;
+use reports::locks::{DatabaseWait, Lock, LockReport};
+use reports::names::{show_name, show_path};
+use reports::status::{SCHEMA_VERSION, node_name};
 use sld::locks::{LockKind, LockRange, LockSpace};
 use sld::{LockUse, ObjectId, PolledLock};
 use std::time::Duration;

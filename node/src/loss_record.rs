@@ -6,18 +6,18 @@
 //! - A note disappears only after the record with its loss is durable.
 //! - A node that is away during a loss or an acknowledgement hears of it when it returns.
 
-use crate::failure::{Context, Outcome};
 use crate::host::Host;
 use crate::losses::{end_with_file, find_paths};
 use crate::node::Node;
 use crate::questions::{Heard, LossesReply, NodeFacts};
-use crate::report::events::Kind;
-use crate::report::losses::{Blocklist, Cause, Loss, LossReport, Marks, Record};
-use crate::report::status::{BlockedStatus, SCHEMA_VERSION, node_name};
 use crate::saves::Save;
 use cluster::config::{Command, PoolCommand};
 use cluster::{BoxFuture, FsId, NodeId, VecSet, watch};
+use failure::{Context, Outcome};
 use parking_lot::Mutex;
+use reports::events::Kind;
+use reports::losses::{Blocklist, Cause, Loss, LossReport, Marks, Record};
+use reports::status::{BlockedStatus, SCHEMA_VERSION, node_name};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, OnceLock, Weak};
@@ -45,9 +45,9 @@ pub(crate) struct LossRecord {
     remove_notes: Arc<tokio::sync::Mutex<Option<BoxFuture<'static, ()>>>>,
     blocklist: OnceLock<Weak<dyn Blocklist>>,
     /// The file systems and inodes of recorded losses that mounts are about to report again.
-    pub(crate) inherited: Mutex<Vec<(LostInodes, crate::report::losses::Cause)>>,
+    pub(crate) inherited: Mutex<Vec<(LostInodes, reports::losses::Cause)>>,
     /// How the previous daemon has ended, and the incarnation that has taken over its mounts.
-    pub(crate) succession: Mutex<Option<(crate::report::losses::Cause, cluster::Incarnation)>>,
+    pub(crate) succession: Mutex<Option<(reports::losses::Cause, cluster::Incarnation)>>,
 }
 
 /// The name of a file system, and inodes in it.

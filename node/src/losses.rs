@@ -6,12 +6,12 @@
 
 use crate::loss_record::LossRecord;
 use crate::node::Node;
-use crate::report::events::Kind;
-use crate::report::losses::{Cause, LockHolder, Loss, LostFile};
-use crate::report::names::show_path;
-use crate::report::status::reverted::cause_of;
 use cluster::{FsId, Layer};
 use fs::{FileSystem, FsError, Ino};
+use reports::events::Kind;
+use reports::losses::{Cause, LockHolder, Loss, LostFile};
+use reports::names::show_path;
+use reports::status::reverted::cause_of;
 use sld::FlushTarget;
 use std::collections::BTreeSet;
 use std::sync::Arc;

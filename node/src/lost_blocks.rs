@@ -9,11 +9,11 @@
 mod names;
 mod rechecks;
 
-use crate::failure::Outcome;
 use crate::node::Node;
 use crate::questions::NodeFacts;
-use crate::report::events::Kind;
 use cluster::config::{Command, LostBlockChange, LostBlocks, PoolCommand};
+use failure::Outcome;
+use reports::events::Kind;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -7,8 +7,6 @@ use crate::clocks::Clocks;
 use crate::collector::Collector;
 use crate::contacts::Targets;
 use crate::disks::idle::Activities;
-use crate::disks::inventory::Inventory;
-use crate::failure::{Context, Failure, Outcome};
 use crate::healing::Healer;
 use crate::history::HistoryLog;
 use crate::host::Host;
@@ -16,10 +14,6 @@ use crate::loss_record::LossRecord;
 use crate::outlook::Outlook;
 use crate::peers::{Peers, ServicesAnswerer};
 use crate::questions::{AlertsReply, Reply, ServicesReply};
-use crate::report::answer::Answer;
-use crate::report::downtimes::Downtime;
-use crate::report::events::{EventLog, Kind, space_text};
-use crate::report::status::{self, MountInfo};
 use crate::saves::{Save, Saves};
 use crate::snapshots::holds::Holds;
 use crate::stalls::Stalls;
@@ -27,9 +21,15 @@ use cluster::config::{Applied, Command, Config, Level};
 use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, VecMap, watch};
 use consensus::raft::Quorum;
 use consensus::shell::WriteFailure;
-use fs::{FileSystem, Time};
+use failure::{Context, Failure, Outcome};
+use fs::FileSystem;
 use mirror::Mirror;
 use parking_lot::Mutex;
+use reports::answer::Answer;
+use reports::downtimes::Downtime;
+use reports::events::{EventLog, Kind, space_text};
+use reports::inventory::Inventory;
+use reports::status::{self, MountInfo};
 use sld::Sld;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -72,7 +72,7 @@ pub struct Node {
     /// The last error of each automatic repair that has failed repeatedly on this node.
     pub(crate) repair_errors: Mutex<VecMap<FsId, String>>,
     /// The schedules whose directories this node has found unfit for a snapshot.
-    pub(crate) refused_schedules: Mutex<Vec<crate::report::snapshots::RefusedSchedule>>,
+    pub(crate) refused_schedules: Mutex<Vec<reports::snapshots::RefusedSchedule>>,
     /// The copies that this node wants to drop, while it is the leader.
     pub(crate) pending_drops: Mutex<Vec<status::PendingDrop>>,
     /// The number of regions that it has checked for such drops.
@@ -370,14 +370,6 @@ impl Node {
                 Err(ProposeError::Unavailable) => tokio::time::sleep(RETRY).await,
             }
         }
-    }
-}
-
-/// Converts nanoseconds since 1970.
-pub fn time(ns: u64) -> Time {
-    Time {
-        seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX),
-        nanos: (ns % 1_000_000_000) as u32,
     }
 }
 

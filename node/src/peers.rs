@@ -10,13 +10,13 @@ use crate::questions::{
     AlertsReply, Envelope, ProbeReply, ProgramsReply, Question, Reply, ServicesReply,
     SnapshotReply, SnapshotStep, TargetReply, UsersQuestion, UsersReply,
 };
-use crate::report::programs::{NodePrograms, ProgramOrder};
-use crate::report::users::FileUser;
 use bytes::Bytes;
 use cluster::calls::Calls;
 use cluster::{
     BoxFuture, Channel, Cluster, DiskId, Message, NodeId, Peer, Receiver, Transport, VecMap,
 };
+use reports::programs::{NodePrograms, ProgramOrder};
+use reports::users::FileUser;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::{Arc, OnceLock};

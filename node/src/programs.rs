@@ -5,10 +5,10 @@
 use crate::node::Node;
 use crate::peers::ProgramsAnswerer;
 use crate::questions::ProgramsReply;
-use crate::report::names::show_path;
-use crate::report::programs::{NodePrograms, ProgramOrder};
-use crate::report::status::node_name;
 use fs::Ino;
+use reports::names::show_path;
+use reports::programs::{NodePrograms, ProgramOrder};
+use reports::status::node_name;
 use std::time::Duration;
 
 /// How long a node may take for its report.

@@ -3,20 +3,20 @@
 //! The encoding is JSON, as on the control socket. There are few messages, and daemons of two
 //! versions may meet.
 
-use crate::clocks::timers::Reading;
-use crate::disks::inventory::Inventory;
-use crate::failure::Cause;
 use crate::history::{HistoryNews, HistoryOffer};
 use crate::load::LoadCounters;
-use crate::report::answer::{TaskAction, TaskReport};
-use crate::report::locks::{DatabaseWait, LockReport};
-use crate::report::losses::{Loss, Marks};
-use crate::report::programs::{NodePrograms, ProgramOrder};
-use crate::report::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
-use crate::report::users::FileUser;
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
 use cluster::{DiskId, FsId, MirrorId, NodeId, Revision, VecSet};
+use failure::Cause;
+use reports::answer::{TaskAction, TaskReport};
+use reports::inventory::Inventory;
+use reports::locks::{DatabaseWait, LockReport};
+use reports::losses::{Loss, Marks};
+use reports::programs::{NodePrograms, ProgramOrder};
+use reports::rules::timers::Reading;
+use reports::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
+use reports::users::FileUser;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -237,10 +237,10 @@ pub(crate) struct NodeFacts {
     pub save_failure: Option<String>,
     /// The problems of the mounts that it has failed to restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub dead_mounts: Vec<crate::report::status::Problem>,
+    pub dead_mounts: Vec<reports::status::Problem>,
     /// The notes that its daemon raises about itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub own_notes: Vec<crate::report::status::Problem>,
+    pub own_notes: Vec<reports::status::Problem>,
     /// The lost blocks that it has found, and that the cluster's list still lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded_blocks: Vec<cluster::config::LostRun>,
@@ -250,13 +250,13 @@ pub(crate) struct NodeFacts {
     pub repair_errors: Vec<(FsId, String)>,
     /// The schedules that it cannot follow because of their directories.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub refused_schedules: Vec<crate::report::snapshots::RefusedSchedule>,
+    pub refused_schedules: Vec<reports::snapshots::RefusedSchedule>,
     /// The copies that it wants to drop, if it is the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub pending_drops: Vec<crate::report::status::PendingDrop>,
+    pub pending_drops: Vec<reports::status::PendingDrop>,
     /// Its counts of the absences, and its space for stand-ins.
     #[serde(default)]
-    pub healing: crate::report::healing::HealingFacts,
+    pub healing: reports::healing::HealingFacts,
     /// Its marks of the losses of all nodes.
     #[serde(default)]
     pub loss_marks: Marks,
@@ -272,13 +272,13 @@ pub(crate) struct NodeFacts {
     pub findings: cluster::node::Findings,
     /// Its findings about its machine.
     #[serde(default)]
-    pub hardware: crate::report::status::Hardware,
+    pub hardware: reports::status::Hardware,
     /// The drives of its disks, and of those that are out of reach.
     #[serde(default)]
     pub inventory: Inventory,
     /// Its records of the nodes that are down.
     #[serde(default)]
-    pub downtimes: Vec<crate::report::downtimes::Downtime>,
+    pub downtimes: Vec<reports::downtimes::Downtime>,
     /// The targets that have answered its daemon.
     #[serde(default)]
     pub contacts: crate::contacts::Targets,

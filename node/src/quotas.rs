@@ -13,18 +13,18 @@ mod volumes;
 
 pub use accounts::Accounts;
 
-use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, in_full, tell};
-use crate::report::answer::Answer;
-use crate::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
-use crate::report::status::{BLOCK, SCHEMA_VERSION};
 use crate::snapshots::Task;
 use crate::tenancies::CurrentTenants;
 use cluster::FsId;
 use cluster::config::Origin;
+use failure::{Context, Outcome, bail};
 use fs::quota::{Account, Limit, Who};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError, Ino};
+use reports::answer::Answer;
+use reports::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
+use reports::status::{BLOCK, SCHEMA_VERSION};
 use sld::{Purpose, TokenSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,15 +3,15 @@
 //! Invariant: a change returns only after each node that answers knows it, and has flushed what it
 //! had written before.
 
-use crate::failure::Outcome;
 use crate::node::Node;
-use crate::report::events::Kind;
-use crate::report::snapshots::NextRun;
-use crate::snapshots::schedule::{self, Periods};
 use cluster::FsId;
 use cluster::config::{
     Command, Config, Origin, PoolCommand, Role, Schedule, SiteCommand, Snapshot,
 };
+use failure::Outcome;
+use reports::events::Kind;
+use reports::rules::schedule::{self, Periods};
+use reports::snapshots::NextRun;
 
 /// The history of a replica whose administrator has chosen none.
 const DEFAULT_SCHEDULE: Schedule = Schedule {

@@ -4,10 +4,10 @@
 
 use crate::node::Node;
 use crate::questions::NodeFacts;
-use crate::report::status::node_name;
-use crate::report::transfer::RunStatus;
 use cluster::FsId;
 use parking_lot::Mutex;
+use reports::status::node_name;
+use reports::transfer::RunStatus;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;

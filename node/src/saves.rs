@@ -11,11 +11,11 @@
 use crate::disks::probes::until;
 use crate::node::Node;
 use crate::questions::{NodeFacts, ProbeReply};
-use crate::report::answer::ProbeScope;
-use crate::report::events::Kind;
-use crate::report::status::{Problem, ProblemCode, saves};
 use cluster::{BoxFuture, NodeId, VecMap};
 use parking_lot::Mutex;
+use reports::answer::ProbeScope;
+use reports::events::Kind;
+use reports::status::{Problem, ProblemCode, saves};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 
 use crate::losses::{loss_now, name_files};
 use crate::node::Node;
-use crate::report::losses::Cause;
 use cluster::{Cluster, FsId, View};
 use fs::{FileSystem, Ino};
+use reports::losses::Cause;
 use sld::{ObjectId, PulsarDisk};
 use std::sync::Arc;
 use std::time::Duration;

@@ -18,24 +18,24 @@ mod commands;
 pub(crate) mod expiry;
 pub(crate) mod holds;
 pub(crate) mod restores;
-pub(crate) mod schedule;
 pub(crate) mod scopes;
 pub(crate) mod users;
 
-use crate::clocks::timers::Timed;
-use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, NEWS_TIME_MAX, Node, find_fs, tell};
 use crate::questions::{SnapshotReply, SnapshotStep};
-use crate::report::answer::Answer;
-use crate::report::status::node_name;
 use cluster::config::{
     Attempt, Command, Config, Expiry, Life, MemberState, MirrorInfo, Origin, PoolCommand,
     RetentionCommand, Snapshot, SnapshotCommand, SnapshotPoint, SnapshotScope, Title,
 };
 use cluster::{BoxFuture, Epoch, FsId, Layer, VecSet, View};
 use expiry::Expiries;
+use failure::{Context, Failure, Outcome, bail};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, Ino};
+use reports::answer::Answer;
+use reports::rules::schedule;
+use reports::rules::timers::Timed;
+use reports::status::node_name;
 use sld::{Mode, ObjectId, Purpose, TokenSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,14 +5,14 @@
 
 use crate::node::Node;
 use crate::questions::{HoldersReply, NodeFacts};
-use crate::report::events::Kind;
-use crate::report::status::Problem;
-use crate::report::status::stalls::{
-    Awaited, Laggards, Motion, Names, STALL, Sample, Stall, Wait, Waiter, Watch,
-};
 use cluster::{Channel, Config, DiskId, Epoch, FsId, Instant, Layer, NodeId, VecMap, View};
 use mirror::Backlog;
 use parking_lot::Mutex;
+use reports::events::Kind;
+use reports::status::Problem;
+use reports::status::stalls::{
+    Awaited, Laggards, Motion, Names, STALL, Sample, Stall, Wait, Waiter, Watch,
+};
 use serde::{Deserialize, Serialize};
 use sld::ObjectId;
 use std::collections::BTreeMap;

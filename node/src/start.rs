@@ -3,25 +3,24 @@
 use crate::absence_peers::AbsencePeers;
 use crate::clocks::Clocks;
 use crate::disks::idle::{self, ProbeIntervals};
-use crate::disks::inventory::Inventory;
 use crate::disks::{Device, disk_id};
-use crate::failure::{Context, Outcome};
 use crate::healing::Healer;
 use crate::host::Host;
 use crate::loss_record::LossRecord;
 use crate::node::{Deciders, Node};
 use crate::notice::Notice;
 use crate::peers::{Peers, Prober};
-use crate::report::downtimes;
-use crate::report::events::EventLog;
 use crate::saves::Saves;
 use crate::stalls::Stalls;
 use crate::upkeep::{damage, scrub, sweep};
 use crate::{disks, stalls};
 use cluster::node::Role;
 use cluster::{Cluster, Config, DiskId, NodeId, View, watch};
+use failure::{Context, Outcome};
 use mirror::{Mirror, MirrorOptions, Mirrors, OpenDisk};
 use parking_lot::Mutex;
+use reports::downtimes;
+use reports::events::EventLog;
 use sld::{ObjectId, Sld};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -147,7 +146,7 @@ impl Node {
             feeds: sld::Feeds::new(cluster.clone(), wall_clock(host.clone())),
             events: Arc::new(EventLog::new(wall_clock(host.clone()).into())),
             deciders,
-            inventory: Mutex::new(Inventory::load(&*host)),
+            inventory: Mutex::new(disks::inventory::load(&*host)),
             activities: Mutex::default(),
             clocks: Clocks::load(&*host),
             host,

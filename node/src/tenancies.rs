@@ -8,17 +8,17 @@
 //!
 //! Excludes: who may have one (`cluster::config`), and the fence (`fs` and `sld`).
 
-use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, find_fs};
-use crate::report::answer::Answer;
-use crate::report::events::Kind;
-use crate::report::status::{SCHEMA_VERSION, node_name};
-use crate::report::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
 use cluster::config::{
     Access, Command, Config, PoolCommand, Tenancy, TenancyCommand, TenancyStanding, Term,
 };
 use cluster::{FsId, VecSet};
+use failure::{Context, Outcome, bail};
 use fs::{FsError, Ino};
+use reports::answer::Answer;
+use reports::events::Kind;
+use reports::status::{SCHEMA_VERSION, node_name};
+use reports::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

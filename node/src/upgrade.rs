@@ -10,12 +10,12 @@
 //! Excludes: that no node becomes a member below the floor (`consensus`), and the next level
 //! (`features`).
 
-use crate::failure::{Failure, Outcome};
 use crate::node::Node;
 use crate::peers::{Wire, encode};
 use crate::questions::{NodeFacts, ProgramLevel, Question};
 use cluster::config::Level;
 use cluster::{Channel, Config, Message, NodeId, Peer, Receiver, Transport, VecMap};
+use failure::{Failure, Outcome};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;

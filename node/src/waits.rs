@@ -1,15 +1,14 @@
 //! Lets a command wait for other nodes, and tells its administrator why.
 
 use crate::node::{Answers, Node};
-use crate::report::answer::Answer;
-use crate::report::status::node_name;
+use reports::answer::Answer;
+use reports::rules::limits::ABSENCE_TIME_MAX;
+use reports::status::node_name;
 use std::fmt;
 use std::time::Duration;
 
 /// How often a waiting command checks why it waits. One that ends sooner needs no explanation.
 const EXPLANATION_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest wait for absent nodes. Each absence has a limit, but one can follow another.
-pub const ABSENCE_TIME_MAX: Duration = Duration::from_secs(65);
 /// How often that wait looks for their return.
 const POLL: Duration = Duration::from_millis(50);
 

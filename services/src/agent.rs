@@ -24,8 +24,8 @@ use crate::{ListenAddress, Machine, Means, Name, Part, Survey, Trial, store};
 use cluster::config::Revert;
 use cluster::node::Role;
 use cluster::{Instant, Layer, Timing, View, watch};
+use failure::{Failure, Outcome};
 use node::Node;
-use node::failure::{Failure, Outcome};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sld::ObjectId;
@@ -305,7 +305,7 @@ impl Services {
             );
             self.node
                 .events()
-                .add(node::report::events::Kind::Daemon, true, text);
+                .add(reports::events::Kind::Daemon, true, text);
         }
         for group in &left {
             let life = life.filter(|life| Lock::of(group).is_held(&self.node, *life));

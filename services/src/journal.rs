@@ -13,9 +13,9 @@
 
 use crate::store::Store;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use failure::{Context, Failure, Outcome};
 use fs::ops::data::{Allocate, Allowed, At, Payload, Terms};
 use fs::{FileSystem, FsError, Ino};
-use node::failure::{Context, Failure, Outcome};
 
 const MAGIC: &[u8; 8] = b"PLSRLOG1";
 /// The offset of the first record.

@@ -4,7 +4,7 @@
 use crate::groups::catalog::SERVICES_MAX;
 use crate::spec::{Fence, Kind, Spec, StoreSpec, TroupeSpec};
 use crate::{Name, spec};
-use node::report::size::Size;
+use reports::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -5,7 +5,7 @@
 //! a default.
 
 pub use crate::groups::catalog::{Edition, Term};
-pub use node::report::status::ServiceState;
+pub use reports::status::ServiceState;
 
 use crate::Name;
 use crate::checkpoints::report::{Inside, Phase};

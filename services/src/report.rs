@@ -7,7 +7,7 @@ use crate::kind::GroupKind;
 use crate::programs::fence::UNFENCED;
 use crate::spec::Fence;
 use crate::store::FS_NAME;
-use node::report::status::{Problem, ProblemCode, ServiceState, ServiceStatus, Status, node_name};
+use reports::status::{Problem, ProblemCode, ServiceState, ServiceStatus, Status, node_name};
 
 /// The services of a cluster, and their problems.
 #[derive(Clone, Debug, Default)]

@@ -13,9 +13,9 @@ use crate::groups::world::World;
 use crate::store::{self, FS_NAME, JOURNALS_NAME, is_reserved};
 use crate::{Services, language};
 use cluster::{Config, Epoch, FsId};
+use failure::{Failure, Outcome, bail};
 use node::admin::Space;
-use node::failure::{Failure, Outcome, bail};
-use node::report::answer::FsSetting;
+use reports::answer::FsSetting;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn the_catalog_follows_the_safest_data() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         let mut own = config.filesystems.values().next().unwrap().clone();
         own.name = FS_NAME.into();
         own.formatted = true;

@@ -5,7 +5,7 @@ use crate::admin::Answers;
 use crate::groups::lock::Lock;
 use crate::store::{self, Store};
 use crate::{Services, safety};
-use node::failure::{Failure, Outcome};
+use failure::{Failure, Outcome};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ pub use crate::kv::spec::StoreSpec;
 pub use crate::troupes::spec::TroupeSpec;
 pub use care::Care;
 pub use listeners::{listen, password};
-pub use node::report::status::ServiceKind as Kind;
+pub use reports::status::ServiceKind as Kind;
 
 use crate::{Name, Unknown};
 use core::net::{IpAddr, SocketAddr};

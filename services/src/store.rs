@@ -12,10 +12,10 @@
 use crate::groups::catalog::Service;
 use cluster::FsId;
 use cluster::config::Config;
+use failure::{Context, Failure, Outcome};
 use fs::ops::data::{Allowed, At, Payload, Terms};
 use fs::{AccessPolicy, AccessTimes, Caller, FileSystem, FsError, Ino, NewNode};
 use node::Node;
-use node::failure::{Context, Failure, Outcome};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;

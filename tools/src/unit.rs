@@ -6,7 +6,7 @@
 
 use crate::daemons;
 use daemon::settings::{CONFIG_FILE, Settings};
-use node::failure::{Context, Failure, Outcome};
+use failure::{Context, Failure, Outcome};
 use services::shell::{is_unanswered, run_question};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -9,8 +9,8 @@
 //! - A destination that was removed never returns, not even from an old book.
 //! - No date decides between two versions of an entry, so a wrong clock undoes no change.
 
-use node::report::alerts::{Destination, ListedDestination, ListedMute, MutePattern};
-use node::report::problem::{Problem, ProblemId};
+use reports::alerts::{Destination, ListedDestination, ListedMute, MutePattern};
+use reports::problem::{Problem, ProblemId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -210,7 +210,7 @@ impl AlertBook {
 mod tests {
     use super::*;
     use cluster::prng::Prng;
-    use node::report::problem::ProblemCode;
+    use reports::problem::ProblemCode;
 
     fn change(book: &mut AlertBook, random: &mut Prng) {
         let id = random.below(4).to_string();

@@ -10,8 +10,8 @@
 use super::message::Message;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use node::report::alerts::{Destination, DestinationKind};
-use node::report::names::show_name;
+use reports::alerts::{Destination, DestinationKind};
+use reports::names::show_name;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
 use std::io::{self, ErrorKind};

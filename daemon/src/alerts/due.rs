@@ -10,9 +10,7 @@
 //! - Another problem can keep a new one from being sent, but never one that is already open.
 
 use super::book::{AlertBook, Told, problem_key};
-use node::report::problem::{
-    LastingProblem, Problem, ProblemCode, ProblemId, ProblemWatch, Severity,
-};
+use reports::problem::{LastingProblem, Problem, ProblemCode, ProblemId, ProblemWatch, Severity};
 use std::collections::BTreeSet;
 
 /// A problem that lasts is repeated at this interval.
@@ -281,9 +279,9 @@ impl Alert {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::report::alerts::MutePattern;
-    use node::report::status::{Status, assess};
-    use node::testing::{facts, three, view};
+    use reports::alerts::MutePattern;
+    use reports::status::{Status, assess};
+    use reports::testing::{facts, three, view};
     use std::time::Duration;
 
     /// Nodes that share a book, and get a report every five seconds.

@@ -6,9 +6,9 @@
 use super::book::Told;
 use super::due::Alert;
 use super::stories::{Story, stories_of};
-use node::report::preview::show_time;
-use node::report::problem::{Problem, ProblemCode, Severity};
-use node::report::public;
+use reports::preview::show_time;
+use reports::problem::{Problem, ProblemCode, Severity};
+use reports::public;
 use std::collections::BTreeSet;
 
 /// A message describes at most this many problems of each group.

@@ -5,13 +5,13 @@
 
 use super::Alerts;
 use cluster::DiskId;
-use node::failure::{Failure, Outcome, bail};
-use node::report::alerts::{
+use failure::{Failure, Outcome, bail};
+use reports::alerts::{
     ALL_CODES, AlertList, AlertOrder, Destination, DestinationKind, MutePattern, TestDelivery,
 };
-use node::report::answer::Answer;
-use node::report::size::duration;
-use node::report::status::{Problem, ProblemCode, SCHEMA_VERSION, Severity, Status};
+use reports::answer::Answer;
+use reports::size::duration;
+use reports::status::{Problem, ProblemCode, SCHEMA_VERSION, Severity, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

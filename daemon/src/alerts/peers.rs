@@ -6,7 +6,7 @@ use super::book::{AlertBook, problem_key};
 use super::due::Elsewhere;
 use super::{Alerts, delivery};
 use cluster::NodeId;
-use node::report::alerts::TestDelivery;
+use reports::alerts::TestDelivery;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

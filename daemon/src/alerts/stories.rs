@@ -3,7 +3,7 @@
 //! Invariant: each problem is in exactly one story.
 
 use super::book::Told;
-use node::report::problem::{Problem, ProblemCode};
+use reports::problem::{Problem, ProblemCode};
 
 /// The problems that share a paragraph.
 pub(super) struct Story<'a> {

@@ -3,9 +3,9 @@
 use super::Commands;
 use crate::settings::Timings;
 use cluster::Timing;
+use failure::Outcome;
 use node::Answers;
-use node::failure::Outcome;
-use node::report::answer::Answer;
+use reports::answer::Answer;
 
 impl Timings {
     /// The names that commands take and print.

@@ -12,16 +12,16 @@ use crate::control::Request;
 use crate::settings::Settings;
 use crate::volumes::{Driver, SETTINGS_FILE};
 use cluster::NodeId;
-use node::failure::{Context, Outcome, bail};
-use node::report::answer::{Answer, FsSetting};
-use node::report::events::Kind;
-use node::report::names::show_name;
-use node::report::volumes::{
+use failure::{Context, Outcome, bail};
+use node::{Answers, Save, in_full};
+use parking_lot::Mutex;
+use reports::answer::{Answer, FsSetting};
+use reports::events::Kind;
+use reports::names::show_name;
+use reports::volumes::{
     DriverReport, DriverStatus, FS_KEY, FS_NAME, OPTION_KEY, Secret, VolumeAnswer, VolumeOrder,
     VolumeStatus,
 };
-use node::{Answers, Save, in_full};
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;

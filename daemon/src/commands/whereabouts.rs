@@ -4,8 +4,8 @@
 use super::Commands;
 use crate::address::has_address;
 use cluster::NodeId;
-use node::failure::{Context, Outcome};
-use node::report::status::{Problem, ProblemCode, Status};
+use failure::{Context, Outcome};
+use reports::status::{Problem, ProblemCode, Status};
 use std::net::SocketAddr;
 
 /// Adds a problem if this machine lacks the address on which its node listens.

@@ -14,11 +14,11 @@ pub mod server;
 pub mod transfer;
 
 use cluster::config::{Choice, Class};
-use node::report::answer::{Answer, DrainTarget, FsSetting, ProbeScope, TaskAction};
-use node::report::hurt::OlderVersions;
-use node::report::quotas::QuotaOrder;
-use node::report::snapshots::SnapshotOrder;
-use node::report::status::SCHEMA_VERSION;
+use reports::answer::{Answer, DrainTarget, FsSetting, ProbeScope, TaskAction};
+use reports::hurt::OlderVersions;
+use reports::quotas::QuotaOrder;
+use reports::snapshots::SnapshotOrder;
+use reports::status::SCHEMA_VERSION;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -296,7 +296,7 @@ pub enum Request {
     /// Count the calls of each program, or report the busiest.
     Programs {
         /// The order for each node.
-        order: node::report::programs::ProgramOrder,
+        order: reports::programs::ProgramOrder,
         /// Whether the other nodes get it too.
         all: bool,
     },
@@ -314,7 +314,7 @@ pub enum Request {
         since_s: Option<u64>,
     },
     /// Change, report or test the alerts.
-    Alerts(node::report::alerts::AlertOrder),
+    Alerts(reports::alerts::AlertOrder),
     /// Change or report the services.
     Services(services::admin::Order),
     /// Change or report the snapshots of the file system with this name.
@@ -322,7 +322,7 @@ pub enum Request {
     /// Change or report the quotas of the file system with this name.
     Quotas(String, QuotaOrder),
     /// Change or report what the drivers of the volumes share.
-    Volumes(node::report::volumes::VolumeOrder),
+    Volumes(reports::volumes::VolumeOrder),
     /// Read the setting `allow` again.
     RenewConsent,
     /// Flush all data that programs on this node have written.
@@ -344,7 +344,7 @@ pub enum Request {
     /// Compare snapshots, send them, or replicate them.
     Transfer(transfer::Order),
     /// Change or report the tenancies in the file system with this name.
-    Tenancies(String, node::report::tenancies::TenancyOrder),
+    Tenancies(String, reports::tenancies::TenancyOrder),
     /// Report the programs of this node that need a restart.
     Broken {
         /// Whether further reports follow until the client disconnects.

@@ -3,11 +3,11 @@
 use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket};
 use crate::connection_limit::{ConnectionLimit, Ticket};
 use cluster::BoxFuture;
+use failure::{Context, Outcome, bail};
 use linux::socket::Peer;
 use node::Answers;
-use node::failure::{Context, Outcome, bail};
-use node::report::answer::Answer;
-use node::report::status::SCHEMA_VERSION;
+use reports::answer::Answer;
+use reports::status::SCHEMA_VERSION;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -122,7 +122,7 @@ fn not_understood(why: &str) -> Answer {
     let is_unknown = why.starts_with("unknown variant");
     Answer::Error {
         message: format!("{}: {why}", super::NOT_UNDERSTOOD),
-        cause: is_unknown.then_some(node::failure::Cause::UnknownRequest),
+        cause: is_unknown.then_some(failure::Cause::UnknownRequest),
     }
 }
 

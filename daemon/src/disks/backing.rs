@@ -4,8 +4,8 @@
 //! Excludes: the contents of a disk (`contents`).
 
 use cluster::config::Class;
+use failure::{Context, Outcome, bail};
 use linux::Device;
-use node::failure::{Context, Outcome, bail};
 use node::{Backing, SparseFile};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

@@ -5,9 +5,9 @@
 
 use super::labels::{Identity, identify};
 use bytes::Bytes;
+use failure::{Context, Outcome};
 use mirror::format::OpenError;
 use mirror::{BlockDevice, FileDevice, config_copy};
-use node::failure::{Context, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::io::{Seek, SeekFrom};

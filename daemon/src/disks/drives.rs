@@ -1,7 +1,7 @@
 //! Reads the models and serial numbers of drives from sysfs. It needs no udev, and wakes no drive.
 
 use super::backing;
-use node::report::drives::Drive;
+use reports::drives::Drive;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 

@@ -5,8 +5,9 @@
 
 use super::drives;
 use cluster::{BLOCK_SIZE, DiskId};
-use node::report::drives::{DiskDevices, Drive, SsdStatus};
-use node::{Inventory, Node};
+use node::Node;
+use reports::drives::{DiskDevices, Drive, SsdStatus};
+use reports::inventory::Inventory;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};

@@ -7,7 +7,7 @@
 use super::labels::Identity;
 use cluster::config::{Config, Member, MemberState};
 use cluster::{DiskId, MirrorId};
-use node::report::outdated_copies;
+use reports::outdated_copies;
 
 /// The decision about a disk that has a Pulsar label.
 #[derive(Debug, PartialEq, Eq)]
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn copies_on_dead_nodes_are_no_substitutes() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
         assert!(may_erase_the_third(&config));
         config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
@@ -204,14 +204,14 @@ mod tests {
 
     #[test]
     fn no_node_erases_a_running_nodes_disk() {
-        let config = node::testing::three();
+        let config = reports::testing::three();
         let verdict = judge_on_node(&config, config.cluster, [3; 16]);
         assert!(matches!(verdict, Verdict::Never(_)));
     }
 
     #[test]
     fn a_copy_with_lost_blocks_stays() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         config.apply(&Command::DiskFault { disk: DiskId(3) });
         assert!(may_erase_the_third(&config));
 
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_join_erases_no_unverified_disk() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         assert_eq!(mirrors_to_verify(&config, [3; 16]), []);
 
         config.apply(&Command::DiskFault { disk: DiskId(3) });
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_retired_disk_outlasts_the_rebuild() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         let retired = [9; 16];
         config.retired.insert(retired);
         assert_eq!(mirrors_to_verify(&config, retired), []);
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_copy_that_is_ahead_stays() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         let copy = (MirrorId(3), DiskId(3));
         config.rollbacks.held.insert(copy, HeldCopy::Ahead);
         assert!(!may_erase_the_third(&config));

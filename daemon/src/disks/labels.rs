@@ -5,10 +5,10 @@
 //! and other programs may write them.
 
 use cluster::config::Config;
+use failure::{Context, Outcome};
 use mirror::format::halves::{BackLabel, FrontId, Half};
 use mirror::format::{DISK_BLOCKS_MIN, OpenError, read_label};
 use mirror::{BlockDevice, FileDevice, Ssd, config_copy};
-use node::failure::{Context, Outcome};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;

@@ -6,10 +6,10 @@
 use cluster::DiskId;
 use cluster::config::Config;
 use consensus::shell::identity;
+use failure::{Context, Failure, Outcome};
 use mirror::Ssd;
 use mirror::format::halves::{BackLabel, FrontId};
 use node::Node;
-use node::failure::{Context, Failure, Outcome};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -4,9 +4,9 @@
 //! ran. The nodes see slightly different problems, and must not undo each other's entries. So a
 //! problem is ended by the node that has recorded it, and by others only when that node is away.
 
-use node::report::history::{Happening, HistoryEntry, RecordedProblem};
-use node::report::problem::{ProblemCode, ProblemId, WithoutQuorum};
-use node::report::status::Status;
+use reports::history::{Happening, HistoryEntry, RecordedProblem};
+use reports::problem::{ProblemCode, ProblemId, WithoutQuorum};
+use reports::status::Status;
 use std::collections::BTreeMap;
 
 /// A problem that begins again within this time of its last beginning has *returned*.
@@ -138,8 +138,8 @@ mod tests {
     use super::*;
     use cluster::NodeId;
     use node::HistoryLog;
-    use node::report::status::assess;
-    use node::testing::{facts, three, view};
+    use reports::status::assess;
+    use reports::testing::{facts, three, view};
 
     /// The status of a node, while another one is down.
     fn status(of: &str, down: Option<u32>) -> Status {

@@ -7,7 +7,7 @@
 
 use crate::settings::Settings;
 use linux::look;
-use node::report::history::CommandOutcome;
+use reports::history::CommandOutcome;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};

@@ -4,10 +4,10 @@
 
 use super::programs;
 use node::Node;
-use node::report::events::Kind;
-use node::report::names::show_name;
-use node::report::status::{Problem, ProblemCode};
 use parking_lot::Mutex;
+use reports::events::Kind;
+use reports::names::show_name;
+use reports::status::{Problem, ProblemCode};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,7 @@
 //! The keys of `page.json` and of `charts.json`. Any other key stays private.
 
-use node::report::public::keys::{EVENT, STATUS};
-use node::report::public::{Nested, PublicKeys};
+use reports::public::keys::{EVENT, STATUS};
+use reports::public::{Nested, PublicKeys};
 
 /// The page. Its `quotas` and `owners` are empty without the setting `public_quotas`.
 pub(super) const PAGE: PublicKeys = PublicKeys::plain("").with(&[

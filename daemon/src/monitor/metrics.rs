@@ -2,11 +2,11 @@
 //! sample.
 
 use crate::quotas::{Fullest, QuotaCount};
-use node::report::answer::Work;
-use node::report::healing::HealingStatus;
-use node::report::quotas::Subject;
-use node::report::replicas::ReplicaState;
-use node::report::status::{
+use reports::answer::Work;
+use reports::healing::HealingStatus;
+use reports::quotas::Subject;
+use reports::replicas::ReplicaState;
+use reports::status::{
     CopyState, DiskState, MemberStanding, ServiceState, ServiceStatus, Severity, Status,
 };
 use std::collections::BTreeMap;
@@ -448,7 +448,7 @@ fn of_filesystems(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
 fn of_sites(
     out: &mut Metrics,
     labels @ [cluster, fs]: [(&str, &str); 2],
-    summary: &node::report::status::SnapshotSummary,
+    summary: &reports::status::SnapshotSummary,
 ) {
     let is_replica = summary
         .role
@@ -749,8 +749,8 @@ mod tests {
     mod promises;
 
     use super::*;
-    use node::report::status::assess;
-    use node::testing::{facts, three, view};
+    use reports::status::assess;
+    use reports::testing::{facts, three, view};
 
     #[test]
     fn each_path_has_a_rate() {

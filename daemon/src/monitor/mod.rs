@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - No request changes anything.
-//! - The snapshot has passed `node::report::public`, and each JSON has passed a list in `keys`.
+//! - The snapshot has passed `reports::public`, and each JSON has passed a list in `keys`.
 //! - All readers share one snapshot, so their number does not change the load on the cluster.
 //! - The daemon also runs if it cannot listen.
 
@@ -21,13 +21,13 @@ use crate::rates::Report;
 use crate::settings::{HTTP_PORTS, Http, Settings};
 use cluster::{BoxFuture, Instant};
 use linux::socket::Peer;
-use node::report::answer::{Answer, TaskAction, TaskReport, Work};
-use node::report::events::{Event, Kind};
-use node::report::public;
-use node::report::quotas::QuotaOrder;
-use node::report::status::{MountInfo, Status};
 use node::{Answers, ClusterMount, Node};
 use owners::{OwnerNames, Owners};
+use reports::answer::{Answer, TaskAction, TaskReport, Work};
+use reports::events::{Event, Kind};
+use reports::public;
+use reports::quotas::QuotaOrder;
+use reports::status::{MountInfo, Status};
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;

@@ -4,7 +4,7 @@
 
 use crate::quotas::Fullest;
 use nix::unistd::{Gid, Group, Uid, User};
-use node::report::quotas::Subject;
+use reports::quotas::Subject;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

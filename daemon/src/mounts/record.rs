@@ -10,11 +10,11 @@
 use super::serve::further::Further;
 use super::{Mounts, Source, table};
 use consensus::shell::identity::Identity;
+use failure::Outcome;
 use linux::Device;
 use linux::look::is_shortage;
 use linux::mounts::Mounted;
 use node::Save;
-use node::failure::Outcome;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};

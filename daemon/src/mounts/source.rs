@@ -1,8 +1,8 @@
 //! The source of a mount: a file system (`data`), or one of its snapshots (`data@NAME`).
 
 use cluster::config::SnapshotPoint;
+use failure::{Failure, Outcome};
 use node::Node;
-use node::failure::{Failure, Outcome};
 
 /// The file system or the snapshot that a mount shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,9 +3,9 @@
 //!
 //! Excludes: the meaning of each option (`fuse::MountOptions`).
 
+use failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use fuse::{Begun, Unmount};
 use linux::mounts::{self, Mounted};
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -6,10 +6,10 @@
 //!
 //! Invariant: a replay reaches no hook, no alert and no reader of the events.
 
-use node::report::events::{EventLog, Kind};
-use node::report::problem::ProblemWatch;
-use node::report::status::Status;
 use parking_lot::Mutex;
+use reports::events::{EventLog, Kind};
+use reports::problem::ProblemWatch;
+use reports::status::Status;
 use std::collections::BTreeSet;
 
 /// The number of times that a replay shows its report.

@@ -9,11 +9,11 @@ mod ranking;
 
 use fuse::{BusyFile, Recording};
 use node::Node;
-use node::report::answer::Answer;
-use node::report::programs::{CountStep, FileLoad, NodePrograms, ProgramLoad, ProgramOrder};
-use node::report::status::node_name;
 use parking_lot::Mutex;
 use places::Places;
+use reports::answer::Answer;
+use reports::programs::{CountStep, FileLoad, NodePrograms, ProgramLoad, ProgramOrder};
+use reports::status::node_name;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -9,9 +9,9 @@ use fuse::{ProcessActivity, ProcessName};
 use linux::look::IfKnown;
 use linux::procfs;
 use nix::unistd::{Uid, User};
-use node::report::names::show_name;
-use node::report::programs::ProgramName;
 use parking_lot::Mutex;
+use reports::names::show_name;
+use reports::programs::ProgramName;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@
 //! script with thousands of short processes still shows as one busy program.
 
 use fuse::{BusyFile, ProcessActivity, RequestCounts};
-use node::report::programs::{CallCounts, ProgramLoad, ProgramName, Ranking};
+use reports::programs::{CallCounts, ProgramLoad, ProgramName, Ranking};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 

@@ -2,7 +2,7 @@
 
 use super::Settings;
 use super::text::{EDITING, edit};
-use node::failure::{Context, Outcome};
+use failure::{Context, Outcome};
 use serde::Deserialize;
 use std::path::Path;
 use toml::Spanned;

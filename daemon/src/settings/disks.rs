@@ -2,7 +2,7 @@
 
 use super::text::{EDITING, edit};
 use super::{DiskSetting, Settings};
-use node::failure::{Context, Outcome};
+use failure::{Context, Outcome};
 use serde::Deserialize;
 use std::ops::Range;
 use std::path::{Path, PathBuf};

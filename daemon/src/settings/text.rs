@@ -4,7 +4,7 @@
 //! byte order mark.
 
 use super::Settings;
-use node::failure::Failure;
+use failure::Failure;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 

@@ -4,12 +4,12 @@
 
 use super::{Meter, Opened};
 use cluster::config::{Origin, Snapshot};
+use failure::Outcome;
 use fs::ops::LOST_AND_FOUND;
 use fs::transfer::Scope;
 use fs::transfer::record::Path;
-use node::failure::Outcome;
-use node::report::preview::Changes;
-use node::report::transfer::{Change, DifferenceLine};
+use reports::preview::Changes;
+use reports::transfer::{Change, DifferenceLine};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

@@ -3,11 +3,11 @@
 //! Invariant: the host and the path stay text. Neither ssh nor the remote shell can take them for
 //! options or commands.
 
+use failure::{Cause, Context, Failure, Outcome, bail};
 use fs::transfer::step::Wants;
-use node::failure::{Cause, Context, Failure, Outcome, bail};
-use node::report::names::show_name;
-use node::report::preview::TargetPreview;
-use node::report::transfer::{TargetFailure, TargetReport};
+use reports::names::show_name;
+use reports::preview::TargetPreview;
+use reports::transfer::{TargetFailure, TargetReport};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::str::FromStr;

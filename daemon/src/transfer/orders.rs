@@ -19,13 +19,13 @@ use cluster::config::{
     Level, Origin, Replica, ReplicaEdit, ReplicaOptions, ReplicaSettings, Role, SiteCommand,
     SnapshotCommand,
 };
+use failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use fs::transfer::Exclusions;
 use fs::transfer::record::Path;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
-use node::report::events::Kind;
-use node::report::size::duration;
-use node::report::status::node_name;
-use node::report::transfer::TargetReport;
+use reports::events::Kind;
+use reports::size::duration;
+use reports::status::node_name;
+use reports::transfer::TargetReport;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -142,7 +142,7 @@ async fn adjust_to_copy(
         }
     }
 
-    if name == node::report::volumes::FS_NAME && old.is_none() && wish.start != Start::Reverse {
+    if name == reports::volumes::FS_NAME && old.is_none() && wish.start != Start::Reverse {
         notes.push(format!(
             "if the target is on Pulsar, name its file system {name} too; only then does the way \
              back bring the volumes that the other site creates"

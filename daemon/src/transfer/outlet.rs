@@ -10,7 +10,7 @@
 
 use super::Meter;
 use crate::control::transfer::READER_GONE;
-use node::failure::{Cause, Context, Failure, Outcome};
+use failure::{Cause, Context, Failure, Outcome};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};

@@ -9,11 +9,13 @@
 
 use super::{Meter, Opened};
 use cluster::config::{Expiry, Origin, Snapshot};
+use failure::{Context, Outcome};
 use fs::transfer::record::Path;
 use fs::{FileKind, FsError};
-use node::failure::{Context, Outcome};
-use node::report::names::show_path;
-use node::{PreparedScope, in_full, name_at, normal_paths};
+use node::{PreparedScope, in_full};
+use reports::names::show_path;
+use reports::rules::schedule::name_at;
+use reports::rules::scope_paths::normal_paths;
 
 /// How long a snapshot of the present lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

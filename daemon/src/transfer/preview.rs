@@ -15,11 +15,11 @@ use crate::commands::Commands;
 use crate::control::transfer::{Order, Start, Wish};
 use cluster::config::{Origin, Role, Snapshot};
 use cluster::ids::hex;
+use failure::{Context, Outcome, bail};
 use fs::transfer::record::Path;
-use node::failure::{Context, Outcome, bail};
-use node::report::names::show_name;
-use node::report::preview::{Changes, TargetPreview, show_time};
-use node::report::transfer::TargetReport;
+use reports::names::show_name;
+use reports::preview::{Changes, TargetPreview, show_time};
+use reports::transfer::TargetReport;
 
 const UNCOUNTED: &str = "changes that it cannot count";
 

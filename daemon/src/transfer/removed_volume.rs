@@ -4,11 +4,11 @@
 
 use super::Opened;
 use cluster::config::Snapshot;
+use failure::{Outcome, bail};
 use fs::FileKind;
 use fs::transfer::record::Path;
-use node::failure::{Outcome, bail};
-use node::report::names::show_path;
-use node::report::volumes::{FS_NAME, name_in};
+use reports::names::show_path;
+use reports::volumes::{FS_NAME, name_in};
 
 impl Opened {
     /// Fails if a path lies inside a volume that only the snapshot still has.

@@ -14,17 +14,17 @@ use cluster::FsId;
 use cluster::config::{
     Config, Lacks, Origin, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay,
 };
+use failure::{Context, Failure, Outcome, bail};
 use fs::transfer::Exclusions;
 use node::Node;
-use node::failure::{Context, Failure, Outcome, bail};
-use node::report::answer::Answer;
-use node::report::events::Kind;
-use node::report::replicas::{
+use reports::answer::Answer;
+use reports::events::Kind;
+use reports::replicas::{
     Health, NOT_MOUNTED, ReplicaState, explain_promotion, explain_stranding, is_stranded,
 };
-use node::report::size::human;
-use node::report::status::node_name;
-use node::report::transfer::{Flaws, ReplicaStatus, TargetReport};
+use reports::size::human;
+use reports::status::node_name;
+use reports::transfer::{Flaws, ReplicaStatus, TargetReport};
 use sld::{Mode, ObjectId};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -13,11 +13,11 @@ use super::{Opened, socket};
 use crate::control::transfer::{Applicant, RoleOrder};
 use cluster::View;
 use cluster::config::{Role, RoleChanges, SiteCommand, Snapshots};
+use failure::{Context, Failure, Outcome, bail};
 use node::Node;
-use node::failure::{Context, Failure, Outcome, bail};
-use node::report::answer::Answer;
-use node::report::replicas::{PROMOTED, RoleStatus, SiteReport, silence_s};
-use node::report::transfer::TransferReport;
+use reports::answer::Answer;
+use reports::replicas::{PROMOTED, RoleStatus, SiteReport, silence_s};
+use reports::transfer::TransferReport;
 use std::os::fd::OwnedFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -11,11 +11,11 @@ use cluster::config::{
     Origin, Replica, Revert, Run, Snapshot, SnapshotCommand, Snapshots, TargetPlace,
 };
 use cluster::ids::hex;
+use failure::{Cause, Context, Failure, Outcome, bail};
 use fs::transfer::record::Path;
 use fs::transfer::step::{Comparison, Header, Lacks, Purpose, Wants};
 use fs::transfer::{Exclusions, Keeping, Precautions, Request, Scope};
-use node::failure::{Cause, Context, Failure, Outcome, bail};
-use node::report::transfer::{Change, Flaws, PartialStream, SnapshotId, TargetReport};
+use reports::transfer::{Change, Flaws, PartialStream, SnapshotId, TargetReport};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -4,13 +4,13 @@ use super::source::version;
 use super::{Meter, Opened, without_rescued};
 use cluster::config::{Origin, Role, Snapshot, SnapshotCommand};
 use cluster::ids::hex;
+use failure::{Context, Outcome, bail};
 use fs::FsError;
 use fs::transfer::receive::{STATE, TargetState};
 use fs::transfer::record::{Path, Subject};
 use fs::transfer::{OWN_DIRECTORY, Scope};
-use node::failure::{Context, Outcome, bail};
-use node::report::names::show_path;
-use node::report::transfer::{SnapshotId, TargetReport};
+use reports::names::show_path;
+use reports::transfer::{SnapshotId, TargetReport};
 
 /// The number of a replication's snapshots that a target keeps. Programs may still read the one
 /// before the last.
@@ -201,7 +201,7 @@ impl Opened {
                     .filter(|snapshot| snapshot.number == taken.number),
             )
             .await?;
-            bail!("{}", node::report::replicas::PROMOTED);
+            bail!("{}", reports::replicas::PROMOTED);
         }
 
         let mut replicas = own();

@@ -6,9 +6,9 @@
 use super::run::COPY_BACK;
 use cluster::config::{Role, Snapshots};
 use cluster::ids::hex;
-use node::report::preview::show_time;
-use node::report::replicas::{PROMOTED, SiteReport};
-use node::report::transfer::TargetReport;
+use reports::preview::show_time;
+use reports::replicas::{PROMOTED, SiteReport};
+use reports::transfer::TargetReport;
 
 /// A source with its identity, and the report of its target.
 pub(super) struct Pair<'a> {
@@ -232,8 +232,8 @@ impl Pair<'_> {
 mod tests {
     use super::*;
     use cluster::config::{Origin, Title};
-    use node::report::replicas::PlaceReport;
-    use node::report::transfer::SnapshotId;
+    use reports::replicas::PlaceReport;
+    use reports::transfer::SnapshotId;
 
     fn uuids(numbers: &[u8]) -> Vec<String> {
         numbers.iter().map(|number| hex(&[*number; 16])).collect()

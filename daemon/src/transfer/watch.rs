@@ -3,7 +3,7 @@
 //! Invariant: new orders end no run that makes progress, because a comparison cannot resume.
 
 use super::run::Runner;
-use node::failure::{Failure, Outcome};
+use failure::{Failure, Outcome};
 use std::time::Duration;
 
 /// The interval at which a run looks at the orders of its replication.

@@ -12,7 +12,7 @@ mod watches;
 
 use crate::settings::{Settings, is_unit_name};
 use nix::time::{ClockId, clock_gettime};
-use node::report::events::{EventLog, Kind};
+use reports::events::{EventLog, Kind};
 use restarts::{Restarts, Systemd};
 use services::shell::{Cgroup, Properties, has_systemd, systemctl};
 use std::collections::BTreeMap;

@@ -3,19 +3,20 @@
 //! nothing.
 
 use super::classes::class_moves;
-use super::consequences::{Copy, consequences, lingering_stand_ins, reverted, size};
-use super::sole_copies::{has_only_stranded, keeping_sole_copies, require_none_stranded};
-use crate::failure::{Failure, Outcome, bail};
 use crate::losses::loss_now;
 use crate::node::{Answers, Node, in_full};
 use crate::questions::NodeFacts;
-use crate::report::answer::Answer;
-use crate::report::losses::Cause;
-use crate::report::outdated_copies;
-use crate::report::status::{MountInfo, PendingDrop, drops};
 use cluster::config::{Command, Config, Drainee, Member, MemberState, NodeInfo};
 use cluster::planner::{self, Preview};
 use cluster::{DiskId, MirrorId, NodeId, VecSet};
+use failure::{Failure, Outcome, bail};
+use reports::answer::Answer;
+use reports::consequences::{Copy, consequences, lingering_stand_ins, reverted, size};
+use reports::losses::Cause;
+use reports::outdated_copies;
+use reports::rules::departures;
+use reports::rules::sole_copies::{has_only_stranded, keeping_sole_copies, require_none_stranded};
+use reports::status::{MountInfo, PendingDrop, drops};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,7 +153,7 @@ impl Node {
     ) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
         let command = keeping_sole_copies(&before, command);
-        self.protect_copies(&before, &command)?;
+        departures::protect_copies(&before, &self.cluster.findings(), &command)?;
         let Preview {
             after,
             mirrors,

@@ -3,13 +3,13 @@
 
 use super::change::How;
 use crate::disks::disk_id;
-use crate::failure::Outcome;
 use crate::node::{Answers, Node};
-use crate::report::size::human;
-use crate::report::status::BLOCK;
-use crate::report::status::classes::part_name;
 use cluster::DiskId;
 use cluster::config::{Class, ClassCommand, Command, Config, PoolCommand};
+use failure::Outcome;
+use reports::size::human;
+use reports::status::BLOCK;
+use reports::status::classes::part_name;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,13 +1,13 @@
 //! `node drain` and `disk drain`.
 
 use super::change::{How, find_node};
-use crate::failure::Outcome;
 use crate::node::{Answers, Node};
-use crate::report::answer::DrainTarget;
-use crate::report::events::Kind;
-use crate::report::status::node_name;
 use cluster::config::{Command, Drainee, PoolCommand};
 use cluster::{Config, DiskId};
+use failure::Outcome;
+use reports::answer::DrainTarget;
+use reports::events::Kind;
+use reports::status::node_name;
 use std::sync::Arc;
 
 impl Node {

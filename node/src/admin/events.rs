@@ -2,11 +2,11 @@
 //!
 //! Invariant: when the command has switched the setting on, each member records its changes.
 
-use crate::failure::Outcome;
 use crate::node::Node;
 use crate::notice::Notice;
 use cluster::FsId;
 use cluster::config::{Command, Config, EventPeriod, PoolCommand};
+use failure::Outcome;
 
 impl Node {
     pub(super) async fn set_events(

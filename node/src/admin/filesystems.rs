@@ -1,16 +1,16 @@
 //! `fs set`, `fs rename`, `fs grow`, `fs delete` and `balance`.
 
 use super::change::How;
-use super::consequences::effects_on_copies;
-use crate::failure::{Failure, Outcome, bail};
 use crate::node::{Answers, Node, find_fs, in_full};
-use crate::report::answer::{Answer, FsSetting, TaskAction};
-use crate::report::size::human;
-use crate::report::status::node_name;
 use cluster::config::{
     Applied, ClassCommand, Command, Config, DiskInfo, Level, MemberState, PoolCommand,
 };
 use cluster::{BLOCK_SIZE, DiskId, FsId, planner};
+use failure::{Failure, Outcome, bail};
+use reports::answer::{Answer, FsSetting, TaskAction};
+use reports::consequences::effects_on_copies;
+use reports::size::human;
+use reports::status::node_name;
 use std::sync::Arc;
 
 /// The pool rounds limits up to a multiple of this.
@@ -399,7 +399,7 @@ pub fn describe_balance(mut config: Config) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::three;
+    use reports::testing::three;
 
     #[test]
     fn balancing_announces_no_revert() {

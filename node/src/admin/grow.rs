@@ -1,18 +1,12 @@
 //! `disk grow`, and the search for disks whose devices have changed their size.
 
-use crate::failure::{Context, Outcome, bail};
 use crate::node::Node;
-use crate::report::size::human;
-use crate::report::status::node_name;
 use cluster::config::{Command, PoolCommand};
 use cluster::{BLOCK_SIZE, DiskId};
-use mirror::REGION_BLOCKS;
-
-/// Whether a disk with `blocks` data blocks gains from a capacity. The pool uses whole regions.
-pub(crate) fn can_grow(blocks: u64, capacity: u64) -> bool {
-    let region = u64::from(REGION_BLOCKS);
-    capacity / region > blocks / region
-}
+use failure::{Context, Outcome, bail};
+use reports::rules::limits::can_grow;
+use reports::size::human;
+use reports::status::node_name;
 
 impl Node {
     /// The number of data blocks for which the device of each open disk has space.

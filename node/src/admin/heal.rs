@@ -1,11 +1,9 @@
 //! `pulsar heal`: starts and stops the healing, and sets its wait.
 
-use crate::failure::{Outcome, bail};
 use crate::node::Node;
 use cluster::config::{Command, PoolCommand, StandInCommand};
-
-/// A shorter wait would heal each disk that a recovery misses for a moment.
-pub const HEALING_WAIT_S_MIN: u32 = 5;
+use failure::{Outcome, bail};
+use reports::rules::limits::HEALING_WAIT_S_MIN;
 
 impl Node {
     /// Changes the settings of the healing on all nodes.

@@ -7,14 +7,14 @@
 //! Excludes: the numbers (`cluster::numbering`), and the list of the mounts (the daemon).
 
 use super::change::UNMOUNT_LAG;
-use crate::failure::{Context, Outcome, bail};
 use crate::node::Node;
 use crate::questions::UnmountedReply;
-use crate::report::status::node_name;
 use cluster::config::{Command, Config, Level, PoolCommand};
 use cluster::numbering::Numbering;
 use cluster::{FsId, Revision, VecMap, VecSet};
+use failure::{Context, Outcome, bail};
 use parking_lot::Mutex;
+use reports::status::node_name;
 use std::sync::{Arc, OnceLock};
 
 /// How often the command asks the nodes. A growth of any file system ends their promises.

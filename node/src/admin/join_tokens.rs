@@ -2,13 +2,13 @@
 //!
 //! Invariant: the time that is left to a token never grows, however the date moves.
 
-use crate::clocks::timers::{Timed, Timers};
-use crate::failure::{Outcome, bail};
 use crate::node::Node;
-use crate::report::answer::JoinTokenStatus;
 use cluster::config::{Command, Config, JoinTokenInfo};
 use cluster::ids::hex;
 use consensus::shell::identity::JoinToken;
+use failure::{Outcome, bail};
+use reports::answer::JoinTokenStatus;
+use reports::rules::timers::{Timed, Timers};
 use std::sync::Arc;
 use std::time::Duration;
 

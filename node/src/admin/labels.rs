@@ -1,9 +1,9 @@
 //! `node label`.
 
 use super::change::{How, find_node};
-use crate::failure::{Failure, Outcome};
 use crate::node::{Answers, Node};
 use cluster::config::{Applied, Command, PoolCommand};
+use failure::{Failure, Outcome};
 use std::sync::Arc;
 
 impl Node {

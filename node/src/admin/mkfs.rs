@@ -1,12 +1,12 @@
 //! Creates a file system.
 
-use crate::failure::{Context, Failure, Outcome, bail};
-use crate::node::{Node, time};
-use crate::report::size::human;
+use crate::node::Node;
 use cluster::config::{Choice, Command, Sizing};
 use cluster::planner::{self, NewFs};
 use cluster::{BLOCK_SIZE, Config, FsId};
+use failure::{Context, Failure, Outcome, bail};
 use fs::{FileSystem, FormatParams};
+use reports::size::human;
 
 /// How a new file system gets its space. Sizes are in bytes.
 #[derive(Clone, Copy)]
@@ -97,7 +97,7 @@ impl Node {
         };
 
         let hash_key = self.host.random();
-        let now = time(self.host.wall_ns());
+        let now = fs::Time::from_nanos(self.host.wall_ns());
         let params = FormatParams {
             uuid: info.uuid,
             hash_key,

@@ -2,8 +2,6 @@
 
 mod change;
 mod classes;
-pub(crate) mod consequences;
-pub mod departures;
 mod drain;
 mod events;
 mod filesystems;
@@ -17,12 +15,10 @@ mod priority;
 mod remove;
 mod resolve;
 mod revert_costs;
-pub mod sole_copies;
 mod timings;
 
 pub use change::{How, find_node};
 pub use filesystems::describe_balance;
-pub use heal::HEALING_WAIT_S_MIN;
 pub(crate) use inode_numbers::MountPromises;
 pub use inode_numbers::{BeginningMount, MountSearch};
 pub use mkfs::Space;

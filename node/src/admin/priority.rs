@@ -1,8 +1,8 @@
 //! `pulsar priority`: the side that busy disks and links favour.
 
-use crate::failure::Outcome;
 use crate::node::Node;
 use cluster::config::{Command, PoolCommand, Priority};
+use failure::Outcome;
 
 impl Node {
     /// Changes the priority on all nodes if `new` has one, and describes it.

@@ -1,12 +1,12 @@
 //! `node remove`, `disk remove` and `disk adopt`.
 
 use super::change::{How, find_node};
-use crate::failure::{Failure, Outcome, bail};
 use crate::node::{Answers, Node};
 use crate::questions::NodeFacts;
-use crate::report::answer::Answer;
 use cluster::config::{Command, Config, Drainee};
 use cluster::{DiskId, MirrorId, VecSet, planner};
+use failure::{Failure, Outcome, bail};
+use reports::answer::Answer;
 use std::sync::Arc;
 
 impl Node {

@@ -1,11 +1,11 @@
 //! `fs resolve`: an administrator chooses between copies that have diverged.
 
 use super::change::find_node;
-use super::departures::require_one_side;
-use crate::failure::{Outcome, bail};
 use crate::node::{Node, find_fs};
-use crate::report::status::reverted::Sides;
 use cluster::config::{Applied, Command, Config, PoolCommand, RollbackCommand};
+use failure::{Outcome, bail};
+use reports::rules::departures::require_one_side;
+use reports::status::reverted::Sides;
 use std::sync::Arc;
 
 impl Node {

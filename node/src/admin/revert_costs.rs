@@ -99,8 +99,8 @@ fn of_nodes(config: &Config, answered: &Answered) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::status::MountInfo;
-    use crate::testing::three;
+    use reports::status::MountInfo;
+    use reports::testing::three;
 
     fn facts(mounted: &str) -> NodeFacts {
         let mount = MountInfo {

@@ -1,10 +1,10 @@
 //! `pulsar timings`. The leader ends a change, so the command only begins it and waits.
 
-use crate::failure::{Outcome, bail};
 use crate::node::{Answers, Node};
-use crate::report::answer::Answer;
 use cluster::Timing;
 use cluster::config::{Command, PoolCommand, TimingCommand};
+use failure::{Outcome, bail};
+use reports::answer::Answer;
 
 impl Node {
     /// Changes the timing of a cluster that was created with `initial`.

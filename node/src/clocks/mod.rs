@@ -5,22 +5,20 @@
 //!
 //! Excludes: the times of files and events, which come from the node's own clock, and the leases.
 
-pub(crate) mod date;
-pub(crate) mod timers;
-
 use crate::host::Host;
 use crate::node::Node;
 use crate::questions::{NodeFacts, TimersReply};
-use crate::report::status::ClockOffsets;
-use crate::snapshots::{expiry, schedule};
+use crate::snapshots::expiry;
 use cluster::config::Config;
 use cluster::{FsId, NodeId, VecMap};
-use date::{Date, Now, Support, TOLERANCE_S};
 use parking_lot::Mutex;
+use reports::rules::date::{Date, Now, Support, TOLERANCE_S};
+use reports::rules::timers::{Reading, Timed, Timers};
+use reports::rules::{date, schedule};
+use reports::status::ClockOffsets;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
-use timers::{Reading, Timed, Timers};
 use tokio::time::{Instant, sleep};
 
 /// The file in the state directory that has the readings of the timers.

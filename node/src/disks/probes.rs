@@ -6,22 +6,21 @@
 //! - A check ends within [`PROBE_TIME_MAX`], and waits for no node that is down.
 
 use crate::admin::find_node;
-use crate::failure::Outcome;
 use crate::node::Node;
 use crate::questions::ProbeReply;
-use crate::report::answer::{DrainTarget, ProbeScope};
-use crate::report::events::Kind;
-use crate::report::status::drives::{Doubt, doubt_about};
-use crate::report::status::{Problem, Severity};
 use cluster::config::{Drainee, MemberState};
 use cluster::{Config, DiskId, NodeId, VecMap, VecSet};
+use failure::Outcome;
+use reports::answer::{DrainTarget, ProbeScope};
+use reports::events::Kind;
+use reports::rules::limits::PROBE_TIME_MAX;
+use reports::status::drives::{Doubt, doubt_about};
+use reports::status::{Problem, Severity};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// The longest check.
-pub const PROBE_TIME_MAX: Duration = Duration::from_secs(45);
 /// How long a node waits for its disks. In this time a drive spins up, or exceeds the default of
 /// `disk_timeout_s`.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);

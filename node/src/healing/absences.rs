@@ -9,9 +9,9 @@
 //! - The absences of a copy add up until it is in sync again. So a disk that keeps dropping out
 //!   before it has caught up gets its stand-ins too.
 
-use crate::report::healing::AbsenceReading;
 use cluster::config::MemberState;
 use cluster::{Config, DiskId, MirrorId, VecMap, VecSet};
+use reports::healing::AbsenceReading;
 use std::time::Duration;
 
 /// One node's counts.
@@ -103,8 +103,8 @@ impl Absences {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::three;
     use cluster::Command;
+    use reports::testing::three;
 
     /// This disk has copies of the first two mirrors.
     const DISK: DiskId = DiskId(2);

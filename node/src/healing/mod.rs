@@ -17,11 +17,11 @@ pub use storage::{Backing, SparseFile};
 
 use crate::node::Node;
 use crate::questions::NodeFacts;
-use crate::report::healing::{HealingFacts, StorageFacts, storages};
 use absences::Absences;
 use cluster::{Config, Incarnation, Layer, NodeId, VecMap, planner};
 use giving_way::StorageReliefs;
 use parking_lot::Mutex;
+use reports::healing::{HealingFacts, StorageFacts, storages};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

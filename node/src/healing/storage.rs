@@ -3,8 +3,8 @@
 //! Excludes: thin storage below a device. No program can see its free space.
 
 use crate::node::Node;
-use crate::report::healing::StorageFacts;
 use cluster::{Config, DiskId};
+use reports::healing::StorageFacts;
 
 /// Stand-ins leave this part of a file system below disk files free.
 const MARGIN_PARTS: u64 = 10;
@@ -100,8 +100,8 @@ fn describe(disk: DiskId, backing: Option<Backing>, boot: u64) -> StorageFacts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::healing::storages;
     use cluster::BLOCK_SIZE;
+    use reports::healing::storages;
 
     #[test]
     fn sparse_files_share_their_free_space() {

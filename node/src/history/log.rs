@@ -7,8 +7,8 @@
 //! - Nodes that have merged the same entries have the same log, whatever the order.
 //! - A full log drops its lowest positions. No date decides that, so a wrong clock wipes nothing.
 
-use crate::report::history::{CommandOutcome, Happening, HistoryEntry, ProblemSpan};
-use crate::report::problem::ProblemId;
+use reports::history::{CommandOutcome, Happening, HistoryEntry, ProblemSpan};
+use reports::problem::ProblemId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -202,7 +202,7 @@ impl HistoryLog {
         let mut timeline = Vec::from_iter(self.entries.values().map(|logged| &logged.entry));
         // An entry from the future has happened already, and must not hide the newest ones.
         timeline.sort_by_key(|entry| {
-            let is_past = !crate::is_in_future(entry.time_ms / 1000, now_s);
+            let is_past = !reports::rules::date::is_in_future(entry.time_ms / 1000, now_s);
             (is_past, entry.time_ms)
         });
 
@@ -254,7 +254,7 @@ impl HistoryLog {
             }
         }
         // A wrong clock has dated these, so they have no place on a time axis.
-        spans.retain(|span| !crate::is_in_future(span.began_s, now_s));
+        spans.retain(|span| !reports::rules::date::is_in_future(span.began_s, now_s));
         spans
     }
 }
@@ -262,8 +262,8 @@ impl HistoryLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::history::RecordedProblem;
-    use crate::report::problem::{ProblemSubject, Severity};
+    use reports::history::RecordedProblem;
+    use reports::problem::{ProblemSubject, Severity};
 
     fn entry(time_s: u64, what: Happening) -> HistoryEntry {
         HistoryEntry {

@@ -5,11 +5,11 @@
 //! Excludes: snapshots, and files whose tags or inodes are lost. Only the check finds those.
 
 use crate::node::Node;
-use crate::report::events::Kind;
-use crate::report::lost_blocks::DamagedFile;
-use crate::report::names::show_path;
 use cluster::config::{BlockSpan, LostRun};
 use fs::Ino;
+use reports::events::Kind;
+use reports::lost_blocks::DamagedFile;
+use reports::names::show_path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;

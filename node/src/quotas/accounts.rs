@@ -7,15 +7,15 @@
 //! Excludes: how long readers share one reading (the daemon).
 
 use super::status_of;
-use crate::failure::{Context, Outcome};
 use crate::node::Node;
-use crate::report::quotas::{QuotaList, QuotaStatus, Subject};
-use crate::report::status::SCHEMA_VERSION;
-use crate::report::volumes::is_removed;
 use cluster::VecSet;
 use cluster::config::LimitKind;
+use failure::{Context, Outcome};
 use fs::acl::{self, Acl};
 use fs::{FileSystem, FsError};
+use reports::quotas::{QuotaList, QuotaStatus, Subject};
+use reports::status::SCHEMA_VERSION;
+use reports::volumes::is_removed;
 use sld::Purpose;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,13 +6,13 @@
 //! Excludes: what a lost limit does to its account (`fs::quota`).
 
 use super::{begin_projects, cannot_change};
-use crate::failure::{Context, Outcome};
 use crate::node::{Answers, Node, in_full, tell};
-use crate::report::answer::Answer;
 use cluster::FsId;
 use cluster::config::{Level, LimitKind, SnapshotCommand};
+use failure::{Context, Outcome};
 use fs::FileSystem;
 use fs::quota::{Limit, Who};
+use reports::answer::Answer;
 use std::sync::Arc;
 
 /// Carries out `pulsar quota ack`.

@@ -4,11 +4,11 @@
 //! Invariant: the search costs an absent node none of its changes.
 
 use super::Accounts;
-use crate::failure::{Context, Outcome};
 use crate::node::Node;
-use crate::report::volumes::{CopiedVolumes, FS_NAME, TOP, VolumeStatus, is_name, name_in};
+use failure::{Context, Outcome};
 use fs::ops::Detail;
 use fs::{DirEntry, FileKind, FileSystem, FsError, Ino};
+use reports::volumes::{CopiedVolumes, FS_NAME, TOP, VolumeStatus, is_name, name_in};
 use sld::Purpose;
 use std::collections::BTreeSet;
 

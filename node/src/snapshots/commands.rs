@@ -1,20 +1,22 @@
 //! `pulsar snapshot create`, `list`, `delete`, `hold`, `release`, `ack` and `schedule`.
 
-use super::scopes::{normal_paths, sort_paths};
-use super::{restores, schedule};
-use crate::failure::{Context, Failure, Outcome, bail};
+use super::restores;
+use super::scopes::sort_paths;
 use crate::node::{Answers, Node, find_fs, tell};
 use crate::planted::{self, Bug};
-use crate::report::answer::Answer;
-use crate::report::size::human;
-use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, names_of, select};
-use crate::report::status::{BLOCK, SCHEMA_VERSION, node_name};
 use cluster::config::{
     Config, Expiry, Level, Life, Origin, RetentionCommand, Schedule, ScheduleEdit, ScopedSchedule,
     Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Title, Work,
 };
 use cluster::ids::hex;
 use cluster::{FsId, VecSet};
+use failure::{Context, Failure, Outcome, bail};
+use reports::answer::Answer;
+use reports::rules::schedule;
+use reports::rules::scope_paths::normal_paths;
+use reports::size::human;
+use reports::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, names_of, select};
+use reports::status::{BLOCK, SCHEMA_VERSION, node_name};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

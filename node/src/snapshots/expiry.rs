@@ -3,10 +3,10 @@
 //! Invariant: such a snapshot stays for its whole lifetime in the running time of the cluster,
 //! whatever the clocks say.
 
-use crate::clocks::date::{TOLERANCE_S, grace_passed_s};
-use crate::clocks::timers::{Timed, Timers};
 use cluster::config::{Config, Snapshot, SnapshotPoint};
 use cluster::{FsId, VecSet};
+use reports::rules::date::{TOLERANCE_S, grace_passed_s};
+use reports::rules::timers::{Timed, Timers};
 
 /// How long a snapshot stays after a restore has taken it, or a later one has become the common
 /// one. Each recorded date of expiry lies this long after that moment.
@@ -68,15 +68,15 @@ impl Expiries<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::clocks::{HOUR, START, Trouble, WallClocks};
     use cluster::config::{Expiry, Title};
+    use reports::testing::clocks::{HOUR, START, Trouble, WallClocks};
     use std::time::Duration;
 
     const FS: FsId = FsId(1);
 
     /// The hours after which the snapshot of a restore goes.
     fn lifetime_in_hours(clocks: &mut WallClocks) -> u64 {
-        let mut config = crate::testing::three();
+        let mut config = reports::testing::three();
         let expiry = Expiry::At(clocks.date(START).seconds + LIFETIME_S);
         let number = config
             .snapshots

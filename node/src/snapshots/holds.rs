@@ -6,12 +6,12 @@
 //! Excludes: the holds of a daemon that has ended (`upkeep::snapshots`).
 
 use super::expiry::LIFETIME_S;
-use crate::failure::Outcome;
 use crate::node::{NEWS_TIME_MAX, Node};
 use cluster::config::{
     Command, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work,
 };
 use cluster::{FsId, VecSet};
+use failure::Outcome;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;

@@ -7,20 +7,19 @@
 
 mod tagged;
 
-pub(crate) use tagged::interrupted_sources as interrupted_by_tags;
 pub(super) use tagged::is_tag_of_restore;
 
-use crate::failure::{Failure, Outcome, bail};
 use crate::node::{NEWS_TIME_MAX, Node};
 use crate::planted::{self, Bug};
-use crate::report::snapshots::names_of;
-use crate::report::status::node_name;
 use cluster::config::{
     Config, Level, RestoreCommand, RestoreEnd, RestoreId, RestoreRecord, RetentionCommand,
     SnapshotPoint,
 };
 use cluster::{FsId, VecSet};
+use failure::{Failure, Outcome, bail};
 use fs::upkeep::check::Progress;
+use reports::snapshots::names_of;
+use reports::status::node_name;
 use std::sync::Arc;
 use std::time::Duration;
 use tagged::Tagged;

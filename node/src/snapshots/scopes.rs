@@ -7,17 +7,18 @@
 //! Excludes: the snapshot point (`snapshots`), and the scope itself (`fs::snapshot`).
 
 use super::{HOLD_MAX, Wanted};
-use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Node, in_full};
 use crate::quotas::begin_projects;
-use crate::report::names::{shell_word, show_name};
-use crate::report::volumes::{TOP, name_in};
 use cluster::FsId;
 use cluster::config::{
-    Expiry, Life, Origin, SCOPE_PATHS_MAX, ScopePart, Snapshot, SnapshotScope, Title, is_within,
+    Expiry, Life, Origin, SCOPE_PATHS_MAX, ScopePart, Snapshot, SnapshotScope, Title,
 };
+use failure::{Context, Failure, Outcome, bail};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError};
+use reports::names::show_name;
+use reports::rules::scope_paths::removal_command;
+use reports::volumes::{TOP, name_in};
 use sld::TokenSet;
 use std::sync::Arc;
 use tokio::time::timeout;
@@ -113,34 +114,6 @@ impl Drop for StraySearch {
     }
 }
 
-/// Gives the paths of a scope one spelling and one order, and drops those that lie within others.
-/// The root directory leaves none, because it means the whole file system.
-pub fn normal_paths(paths: &[String]) -> Vec<String> {
-    let spell = |path: &String| {
-        let names = path.split('/').filter(|name| !matches!(*name, "" | "."));
-        String::from_iter(names.map(|name| format!("/{name}")))
-    };
-    let mut all = Vec::from_iter(paths.iter().map(spell));
-    all.sort();
-
-    let mut normal: Vec<String> = Vec::new();
-    for path in all {
-        let is_above = |known: &String| is_within(path.as_bytes(), known.as_bytes());
-        if !normal.iter().any(is_above) {
-            normal.push(path);
-        }
-    }
-    normal.retain(|path| !path.is_empty());
-    normal
-}
-
-/// The command that removes the schedule with these paths.
-pub(crate) fn removal_command(name: &str, paths: &[String]) -> String {
-    let option = |path: &String| format!(" --path {}", shell_word(path));
-    let options = String::from_iter(paths.iter().map(option));
-    format!("pulsar snapshot schedule {name}{options} --remove")
-}
-
 fn no_directory(name: &str, path: &str) -> Failure {
     Failure::new(format!(
         "{name} has no directory {path}; a path must not lead through a symbolic link"
@@ -228,7 +201,7 @@ pub(crate) async fn sort_paths(
 
 impl Node {
     /// Finds the scope of some directories, and prepares them for a snapshot. The paths must be
-    /// [normal](normal_paths). The inner error says why only a whole snapshot can cover them.
+    /// [normal](reports::rules::scope_paths::normal_paths). The inner error says why only a whole snapshot can cover them.
     ///
     /// # Errors
     /// If the cluster cannot take any snapshot now.
@@ -431,21 +404,5 @@ impl Wanted {
             Some(prepared) => prepared.scope.clone(),
             None => SnapshotScope::default(),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_get_one_spelling_and_order() {
-        let normal =
-            |paths: &[&str]| normal_paths(&Vec::from_iter(paths.iter().map(|path| (*path).into())));
-        assert_eq!(
-            normal(&["home/anna/", "/b//c/.", "/home", "/home-old", "/home"]),
-            ["/b/c", "/home", "/home-old"]
-        );
-        assert!(normal(&["/home", "/"]).is_empty());
     }
 }

@@ -9,12 +9,12 @@
 use crate::node::Node;
 use crate::peers::UsersAnswerer;
 use crate::questions::{LocksReply, NodeFacts, UsersQuestion, UsersReply};
-use crate::report::names::show_name;
-use crate::report::status::node_name;
-use crate::report::users::{FileUse, FileUser, UserCensus};
 use cluster::config::Level;
 use cluster::{BoxFuture, FsId, NodeId, VecSet};
 use fs::Ino;
+use reports::names::show_name;
+use reports::status::node_name;
+use reports::users::{FileUse, FileUser, UserCensus};
 use sld::ObjectId;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -11,12 +11,12 @@
 //!
 //! Excludes: the comparison itself (`mirror`).
 
-use crate::report::status::PendingDrop;
 use cluster::config::{
     BlockSpan, DiskHealth, Member, MemberState, MirrorInfo, PlanStep, PoolCommand,
 };
 use cluster::{BlockNo, Command, Config, DiskId, MirrorId, VecMap, VecSet};
 use mirror::{CrossCheck, CrossCheckDamage, Mirror, REGION_BLOCKS};
+use reports::status::PendingDrop;
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

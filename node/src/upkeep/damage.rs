@@ -4,10 +4,10 @@
 //! Excludes: blocks without a good copy (`lost_blocks`).
 
 use crate::node::Node;
-use crate::report::events::{Kind, News, space_text};
-use crate::report::resyncs::Resyncs;
 use cluster::{BlockNo, Config, DiskId, VecMap};
 use mirror::MirrorEvent;
+use reports::events::{Kind, News, space_text};
+use reports::resyncs::Resyncs;
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::broadcast::Receiver;

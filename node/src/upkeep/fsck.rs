@@ -7,20 +7,20 @@
 //! - It changes things within one epoch only. Moves of copies start epochs, so it waits for them.
 
 use super::hurt::MirrorsAway;
-use super::repair::{self, RepairLog, repair_into};
 use super::repaired_files::RepairedFiles;
 use crate::collector::Collector;
-use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, tell};
-use crate::report::answer::{Answer, TaskReport};
-use crate::report::check::report_of;
-use crate::report::hurt::{HurtReport, OlderVersions};
-use crate::report::status::node_name;
 use crate::waits::Wait;
 use cluster::config::{Config, Member, MemberState};
 use cluster::{BoxFuture, Epoch, FsId};
+use failure::{Context, Failure, Outcome, bail};
 use fs::upkeep::check::Report;
 use fs::{FileSystem, FsError};
+use reports::answer::{Answer, TaskReport};
+use reports::check::repair::{self, RepairLog, repair_into};
+use reports::check::report_of;
+use reports::hurt::{HurtReport, OlderVersions};
+use reports::status::node_name;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -336,8 +336,8 @@ fn will_balance(config: &Config) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::three;
     use cluster::{DiskId, MirrorId};
+    use reports::testing::three;
 
     /// Judges a cluster whose first mirror has copies in these states, on n1, n2 and n3.
     fn with(states: &[MemberState]) -> Copies {

@@ -3,16 +3,16 @@
 //! Invariant: no read fails because its mirror is away. The check instead abandons the work that
 //! waits. So a repair, the collector and the count of quotas never mistake an outage for damage.
 
-use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, tell};
-use crate::report::answer::{Answer, TaskReport};
-use crate::report::hurt::HurtReport;
-use crate::report::outdated_copies;
 use cluster::config::Config;
 use cluster::{FsId, MirrorId};
+use failure::{Context, Outcome, bail};
 use fs::FileSystem;
 use fs::upkeep::check::hurt::{Hurt, LostBlock, Unreadable};
 use mirror::BlockHealth;
+use reports::answer::{Answer, TaskReport};
+use reports::hurt::HurtReport;
+use reports::outdated_copies;
 use sld::Disk;
 use std::collections::BTreeSet;
 use std::sync::Arc;

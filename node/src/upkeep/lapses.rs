@@ -6,10 +6,10 @@
 //!
 //! Excludes: the record of the lapses (`cluster`), and the repair (`reverts`).
 
-use crate::failure::{Context, Outcome};
 use crate::node::Node;
 use cluster::config::{Lapse, SnapshotCommand};
 use cluster::{FsId, Layer, VecSet};
+use failure::{Context, Outcome};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

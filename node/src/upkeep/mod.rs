@@ -6,7 +6,6 @@ mod fsck;
 mod hurt;
 mod lapses;
 mod plans;
-pub mod repair;
 mod repaired_files;
 mod reverts;
 pub(crate) mod scrub;

@@ -6,16 +6,16 @@
 
 use crate::losses::loss_now;
 use crate::node::Node;
-use crate::report::check::place_of;
-use crate::report::events::Kind;
-use crate::report::hurt::HurtReport;
-use crate::report::losses::Cause;
-use crate::report::names::show_path;
-use crate::report::status::node_name;
 use cluster::BoxFuture;
 use cluster::config::Level;
 use fs::upkeep::repair::{Announcer, Change};
 use fs::{FileSystem, Ino};
+use reports::check::place_of;
+use reports::events::Kind;
+use reports::hurt::HurtReport;
+use reports::losses::Cause;
+use reports::names::show_path;
+use reports::status::node_name;
 use std::collections::BTreeMap;
 
 /// The maximum number of changes of one round that get an event. The log has the others.

@@ -13,17 +13,17 @@
 
 use super::sweep::{Lives, lives_of};
 use crate::collector::Collector;
-use crate::failure::{Context, Failure, Outcome};
 use crate::losses::{find_paths, loss_now};
 use crate::node::Node;
-use crate::report::check::place_of;
-use crate::report::events::Kind;
-use crate::report::losses::Cause;
-use crate::report::status::reverted::{awaited, cause_of};
 use cluster::config::{Command, Config, PoolCommand, SnapshotCommand};
 use cluster::{Epoch, FsId, Layer, VecMap};
+use failure::{Context, Failure, Outcome};
 use fs::upkeep::check::{Problem, Report, cause};
 use fs::{FileSystem, Ino};
+use reports::check::place_of;
+use reports::events::Kind;
+use reports::losses::Cause;
+use reports::status::reverted::{awaited, cause_of};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,15 +3,15 @@
 //! Each disk records its own scrubs. A file in the state directory dates the first scrub of a disk
 //! without a record. Earlier releases have kept their schedule in that file.
 
-use crate::clocks::date::is_in_future;
-use crate::clocks::timers::Timed;
-use crate::failure::Outcome;
 use crate::node::Node;
 use crate::questions::{PauseReply, ScrubFacts, ScrubReply};
-use crate::report::answer::{TaskAction, TaskReport, TaskState};
-use crate::report::status::{SCHEMA_VERSION, node_name};
 use cluster::config::Config;
+use failure::Outcome;
 use mirror::{DiskStatus, ScrubOrder};
+use reports::answer::{TaskAction, TaskReport, TaskState};
+use reports::rules::date::is_in_future;
+use reports::rules::timers::Timed;
+use reports::status::{SCHEMA_VERSION, node_name};
 use std::sync::Arc;
 use std::time::Duration;
 

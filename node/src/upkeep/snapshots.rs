@@ -3,16 +3,16 @@
 //! Each node settles its own shares. The lowest node that is up does the rest. Each job of each
 //! file system has a task of its own, so a long sweep delays no scheduled snapshot.
 
-use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::Node;
-use crate::report::events::Kind;
-use crate::report::snapshots::{RefusedSchedule, names_of};
-use crate::report::status::{BLOCK, SpaceUse};
 use crate::snapshots::Task;
-use crate::snapshots::schedule::{self, Periods};
 use crate::snapshots::scopes::{SortedPaths, sort_paths};
 use cluster::config::{Config, Life, Origin, RetentionCommand, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecMap, VecSet};
+use failure::{Context, Failure, Outcome, bail};
+use reports::events::Kind;
+use reports::rules::schedule::{self, Periods};
+use reports::snapshots::{RefusedSchedule, names_of};
+use reports::status::{BLOCK, SpaceUse};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -540,14 +540,14 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clocks::timers::Timers;
     use crate::snapshots::expiry::{self, Expiries, LIFETIME_S};
     use cluster::config::{Expiry, Replica, Title, Work};
     use cluster::{Incarnation, NodeId};
+    use reports::rules::timers::Timers;
 
     #[test]
     fn only_unneeded_snapshots_expire() {
-        let mut config = crate::testing::three();
+        let mut config = reports::testing::three();
         let id = FsId(1);
         let all = config.snapshots.entry(id).or_default();
         let retention = config.retention.entry(id).or_default();

@@ -11,13 +11,13 @@
 //!   precedence.
 
 use crate::collector::TASK;
-use crate::failure::{Context, Outcome};
 use crate::node::Node;
-use crate::report::events::Kind;
 use cluster::config::Config;
 use cluster::shell::pace::{Pace, Share};
 use cluster::{BlockNo, Epoch, FsId, Incarnation, NodeId, VecMap};
+use failure::{Context, Outcome};
 use fs::upkeep::gc::{GcOptions, GcReport};
+use reports::events::Kind;
 use serde::{Deserialize, Serialize};
 use sld::{Mode, ObjectId};
 use std::sync::Arc;
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn each_mirror_has_one_sweeping_node() {
-        let config = crate::testing::three();
+        let config = reports::testing::three();
         for (id, mirror) in &config.mirrors {
             let start = BlockNo::new(*id, 5);
             assert_eq!(

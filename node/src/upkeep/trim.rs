@@ -3,14 +3,14 @@
 //! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps
 //! (`cluster`).
 
-use crate::failure::{Context, Outcome, bail};
 use crate::node::{Node, find_fs};
 use crate::questions::PromiseReply;
-use crate::report::events::Kind;
-use crate::report::size::human;
 use cluster::config::Config;
 use cluster::ids::REGION_BLOCKS;
 use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId, VecMap, VecSet};
+use failure::{Context, Outcome, bail};
+use reports::events::Kind;
+use reports::size::human;
 use sld::{Promise, ReleaseError};
 use std::collections::BTreeMap;
 use std::sync::Arc;

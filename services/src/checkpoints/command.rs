@@ -12,7 +12,7 @@ use crate::groups::world::World;
 use crate::spec::{Mistake, ROOT, Spec};
 use crate::{Name, Services};
 use bytes::Bytes;
-use node::failure::{Failure, Outcome};
+use failure::{Failure, Outcome};
 use tokio::time::Instant;
 
 /// Refuses checkpoints for another user than root, unless `known` has them already. No trial has

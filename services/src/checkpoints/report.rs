@@ -4,7 +4,7 @@ use crate::groups::catalog::{Edition, Service};
 use crate::groups::world::World;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
-use node::report::status::{Problem, ProblemCode, ServiceStatus};
+use reports::status::{Problem, ProblemCode, ServiceStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

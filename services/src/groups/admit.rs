@@ -9,8 +9,8 @@ use crate::kind::GroupKind;
 use crate::{Findings, Name, Services};
 use cluster::NodeId;
 use core::net::IpAddr;
-use node::failure::{Failure, Outcome};
-use node::report::status::node_name;
+use failure::{Failure, Outcome};
+use reports::status::node_name;
 use std::collections::BTreeMap;
 
 impl World {

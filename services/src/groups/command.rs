@@ -11,9 +11,9 @@ use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
 use crate::{Name, Services, store};
 use cluster::NodeId;
+use failure::{Failure, Outcome};
 use node::admin::find_node;
-use node::failure::{Failure, Outcome};
-use node::report::status::node_name;
+use reports::status::node_name;
 use std::sync::Arc;
 
 impl Services {

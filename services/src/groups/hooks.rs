@@ -7,7 +7,7 @@ use super::catalog::Service;
 use super::world::World;
 use crate::{Name, Services};
 use cluster::Instant;
-use node::report::status::{Problem, ProblemCode, node_name};
+use reports::status::{Problem, ProblemCode, node_name};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

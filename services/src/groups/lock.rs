@@ -5,8 +5,8 @@
 use super::catalog::Term;
 use crate::Name;
 use cluster::{Incarnation, NodeId};
+use failure::{Context, Outcome};
 use node::Node;
-use node::failure::{Context, Outcome};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use sld::{ObjectId, SavedLocks};
 use std::future::pending;

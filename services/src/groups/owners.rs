@@ -7,7 +7,7 @@ use super::world::World;
 use crate::agent::Question;
 use crate::{Excerpt, Name, Part, Services};
 use cluster::NodeId;
-use node::failure::Outcome;
+use failure::Outcome;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use crate::messages::{Member, Orders, Progress, RunPermission};
 use crate::reason::Reason;
 use crate::{Means, Name};
 use cluster::{FsId, NodeId, VecMap};
-use node::report::status::node_name;
+use reports::status::node_name;
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -369,7 +369,7 @@ pub(crate) mod tests {
 
     /// Three nodes that allow root. The third has the label `rack=c`.
     pub(crate) fn world(lines: &str) -> World {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         config
             .placement
             .labels

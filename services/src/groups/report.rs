@@ -8,7 +8,7 @@ use crate::messages::ServiceState;
 use crate::reason::Reason;
 use cluster::NodeId;
 use cluster::config::Role;
-use node::report::status::{Problem, ProblemCode, ServiceStatus, node_name};
+use reports::status::{Problem, ProblemCode, ServiceStatus, node_name};
 use std::collections::BTreeMap;
 
 impl World {

@@ -8,7 +8,7 @@ use super::handover::Mark;
 use super::world::Record;
 use crate::store::Store;
 use crate::{Name, Services};
-use node::failure::Outcome;
+use failure::Outcome;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

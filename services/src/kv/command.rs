@@ -5,8 +5,8 @@ use crate::journal::Files;
 use crate::spec::Kind;
 use crate::store::Store;
 use crate::{Name, Services};
-use node::failure::{Context, Outcome};
-use node::report::answer::Answer;
+use failure::{Context, Outcome};
+use reports::answer::Answer;
 
 /// The size of one piece of an export.
 const PIECE_BYTES: usize = 64 << 10;

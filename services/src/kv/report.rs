@@ -4,10 +4,8 @@ use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::messages::ServiceState;
 use crate::spec::StoreSpec;
-use node::report::size::human;
-use node::report::status::{
-    PartitionStatus, Problem, ProblemCode, ServiceStatus, Severity, node_name,
-};
+use reports::size::human;
+use reports::status::{PartitionStatus, Problem, ProblemCode, ServiceStatus, Severity, node_name};
 use serde::{Deserialize, Serialize};
 
 /// The figures of a partition.
@@ -167,7 +165,7 @@ impl World {
 mod tests {
     use crate::groups::place::tests::{run_on, world};
     use cluster::NodeId;
-    use node::report::status::ProblemCode;
+    use reports::status::ProblemCode;
 
     #[test]
     fn stores_must_fit_into_the_memory() {

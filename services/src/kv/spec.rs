@@ -2,7 +2,7 @@
 
 use crate::Unknown;
 use crate::spec::{Mistake, Spec};
-use node::report::size::human;
+use reports::size::human;
 use serde::{Deserialize, Serialize};
 
 const PARTITIONS_MAX: u16 = 64;

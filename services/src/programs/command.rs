@@ -11,9 +11,9 @@ use crate::messages::ServiceState;
 use crate::reason::Reason;
 use crate::{Name, Services};
 use cluster::NodeId;
+use failure::{Failure, Outcome};
 use node::admin::find_node;
-use node::failure::{Failure, Outcome};
-use node::report::status::node_name;
+use reports::status::node_name;
 use std::sync::Arc;
 use tokio::time::Instant;
 

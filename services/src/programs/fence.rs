@@ -12,7 +12,7 @@ use crate::language::Entry;
 use crate::spec::{Fence, Kind, Mistake, Spec};
 use crate::{Guarded, Services};
 use cluster::NodeId;
-use node::report::status::{Problem, ProblemCode, node_name};
+use reports::status::{Problem, ProblemCode, node_name};
 use std::collections::BTreeMap;
 
 /// Ends each refusal.

@@ -5,10 +5,10 @@ use crate::admin::{Answers, find, note};
 use crate::agent::Question;
 use crate::{Excerpt, Name, Part, Services};
 use cluster::NodeId;
+use failure::{Failure, Outcome};
 use node::admin::find_node;
-use node::failure::{Failure, Outcome};
-use node::report::answer::Answer;
-use node::report::status::node_name;
+use reports::answer::Answer;
+use reports::status::node_name;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

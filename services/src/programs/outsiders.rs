@@ -9,7 +9,7 @@ use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::spec::Fence;
 use crate::{Name, Services};
-use node::report::status::{Problem, ProblemCode, node_name};
+use reports::status::{Problem, ProblemCode, node_name};
 use std::collections::BTreeMap;
 
 impl Services {

@@ -6,7 +6,7 @@ use crate::groups::world::World;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use crate::spec::Fence;
-use node::report::status::{Problem, ProblemCode, ServiceStatus, Severity, node_name};
+use reports::status::{Problem, ProblemCode, ServiceStatus, Severity, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it
 /// runs.

@@ -6,8 +6,8 @@ use crate::groups::world::World;
 use crate::kind::GroupKind;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
-use node::report::size::human;
-use node::report::status::{
+use reports::size::human;
+use reports::status::{
     MemberStanding, MemberStatus, Problem, ProblemCode, ServiceStatus, Severity, node_name,
 };
 use serde::{Deserialize, Serialize};

@@ -16,7 +16,7 @@ use super::member::{Health, Index, LoggedCall, Nested, State};
 use super::report::Roster;
 use crate::groups::catalog::Edition;
 use bytes::Bytes;
-use node::report::status::MemberStanding;
+use reports::status::MemberStanding;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::Instant;

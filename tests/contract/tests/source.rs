@@ -87,7 +87,7 @@ fn parsed_sentences_stay() {
 fn problem_codes_stay() {
     let files = source::product();
     let mut facts = Vec::new();
-    for literal in literals(&files, "node/src/report/problem/codes.rs") {
+    for literal in literals(&files, "reports/src/problem/codes.rs") {
         if literal.before.ends_with('=') {
             facts.push(literal.text.clone());
         }

@@ -10,8 +10,8 @@
 use super::resource_groups::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
 use super::world::World;
 use cluster::testing::Rng;
-use node::report::status::ServiceState;
 use oracle::keys::{Client, History};
+use reports::status::ServiceState;
 use services::Services;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -6,12 +6,12 @@ use crate::show::terminal::Stream;
 use crate::show::{json, table};
 use clap::{Args, Subcommand, ValueEnum};
 use daemon::control::Request;
-use node::failure::{Context, Failure, Outcome};
-use node::report::alerts::{
+use failure::{Context, Failure, Outcome};
+use reports::alerts::{
     AlertList, AlertOrder, Destination, DestinationKind, ListedMute, MutePattern, TestDelivery,
 };
-use node::report::answer::Answer;
-use node::report::size::duration;
+use reports::answer::Answer;
+use reports::size::duration;
 use std::io::{BufRead, IsTerminal, Read};
 use std::time::Duration;
 

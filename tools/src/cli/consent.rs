@@ -7,7 +7,7 @@
 //! too.
 
 use clap::Args;
-use node::failure::{Context, Outcome, bail};
+use failure::{Context, Outcome, bail};
 use std::fs::File;
 use std::io::{BufRead, BufReader, IsTerminal};
 

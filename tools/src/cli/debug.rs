@@ -2,7 +2,7 @@
 
 use crate::offline::dump::{NamedBlock, dump, parse_block};
 use clap::Subcommand;
-use node::failure::Outcome;
+use failure::Outcome;
 use std::path::PathBuf;
 
 #[derive(Clone, Debug, Subcommand)]

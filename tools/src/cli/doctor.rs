@@ -10,7 +10,7 @@ use super::DaemonChoice;
 use clap::Args;
 use daemon::settings::Settings;
 use daemon::{process, warnings};
-use node::failure::{Context, Outcome};
+use failure::{Context, Outcome};
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;

@@ -4,10 +4,10 @@ use super::DaemonChoice;
 use crate::show::terminal::Stream;
 use clap::Args;
 use daemon::control::Request;
-use node::failure::{Context, Outcome};
-use node::report::answer::Answer;
-use node::report::events::Event;
-use node::report::status::SCHEMA_VERSION;
+use failure::{Context, Outcome};
+use reports::answer::Answer;
+use reports::events::Event;
+use reports::status::SCHEMA_VERSION;
 use std::io::Write;
 use std::time::Duration;
 

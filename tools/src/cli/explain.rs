@@ -1,7 +1,7 @@
 //! `pulsar explain CODE`: prints what the manual says about a problem of `pulsar status`.
 
-use node::failure::{Outcome, bail};
-use node::report::status::ProblemCode;
+use failure::{Outcome, bail};
+use reports::status::ProblemCode;
 
 /// Rewrites Markdown for a terminal. A link becomes its text, followed by the page's name.
 fn plain_text(markdown: &str) -> String {

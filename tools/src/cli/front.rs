@@ -6,8 +6,8 @@ use super::consent::Consent;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::disks::FrontOrder;
-use node::failure::{Context, Outcome};
-use node::report::answer::Answer;
+use failure::{Context, Outcome};
+use reports::answer::Answer;
 use std::path::Path;
 
 #[derive(Debug, Args)]

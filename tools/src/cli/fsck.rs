@@ -4,7 +4,7 @@ use super::DaemonChoice;
 use crate::offline::check::FsckArgs;
 use crate::offline::exit;
 use daemon::settings::Settings;
-use node::failure::{Failure, Outcome};
+use failure::{Failure, Outcome};
 
 pub(super) fn run(place: &DaemonChoice, args: &FsckArgs) -> Outcome<u8> {
     let mut disks = args.disks.clone();

@@ -9,9 +9,9 @@ use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
-use node::report::answer::Answer;
-use node::report::status::{ProblemCode, SCHEMA_VERSION, ServiceState, ServiceStatus, Severity};
+use failure::{Context, EXIT_USAGE, Failure, Outcome};
+use reports::answer::Answer;
+use reports::status::{ProblemCode, SCHEMA_VERSION, ServiceState, ServiceStatus, Severity};
 use services::admin::Order;
 use services::spec::{self, Address, Care, Kind, Spec};
 use services::{Name, language};
@@ -261,7 +261,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
         .ok_or("write it as KEY=VALUE, or as KEY= to unset the key")?;
     // The daemon reads the value like that of a saved file, which may have a `+`.
     if ["max_memory", "max_log"].contains(&&*language::plain_key(key)) {
-        node::report::size::refuse_plus(value)?;
+        reports::size::refuse_plus(value)?;
     }
 
     let is_path = key == "dir" && !value.is_empty();
@@ -586,7 +586,7 @@ fn show(items: &[ServiceStatus], _: bool) {
         let at = checkpoint_at.filter(|_| reason.is_empty() && state != ServiceState::Done);
         let reason = at.map_or(reason, |at| {
             let now_s = unix_seconds();
-            if node::is_in_future(at, now_s) {
+            if reports::rules::date::is_in_future(at, now_s) {
                 return "its checkpoint is dated in the future; check the clocks".into();
             }
             format!("its checkpoint is {} s old", now_s.saturating_sub(at))

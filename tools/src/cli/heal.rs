@@ -5,11 +5,11 @@ use super::{DaemonChoice, token};
 use crate::show::json;
 use clap::{Args, ValueEnum};
 use daemon::control::Request;
-use node::admin::HEALING_WAIT_S_MIN;
-use node::failure::{Outcome, bail};
-use node::report::answer::Answer;
-use node::report::healing::HealingStatus;
-use node::report::size::{duration, human};
+use failure::{Outcome, bail};
+use reports::answer::Answer;
+use reports::healing::HealingStatus;
+use reports::rules::limits::HEALING_WAIT_S_MIN;
+use reports::size::{duration, human};
 
 /// A longer wait is a stop in disguise, which `status` would not mention.
 const WAIT_DAYS_MAX: u32 = 365;

@@ -11,10 +11,10 @@ use crate::show::json;
 use crate::show::terminal::Stream;
 use clap::Args;
 use daemon::control::Request;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::history::{CommandOutcome, Happening, HistoryEntry, HistoryReport};
-use node::report::names::show_name;
+use failure::Outcome;
+use reports::answer::Answer;
+use reports::history::{CommandOutcome, Happening, HistoryEntry, HistoryReport};
+use reports::names::show_name;
 use since::Since;
 use std::time::{Duration, UNIX_EPOCH};
 

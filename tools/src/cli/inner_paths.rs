@@ -3,8 +3,8 @@
 //! Invariant: no link within the file system is followed, because any user may have swapped one in.
 
 use super::send::inner_path;
+use failure::{Context, EXIT_USAGE, Failure, Outcome};
 use fs::transfer::record::Path as Inner;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use std::path::{Component, Path, PathBuf};
 
 /// A shell that has removed its own working directory still knows the path.

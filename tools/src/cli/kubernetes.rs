@@ -5,7 +5,7 @@ use super::DaemonChoice;
 use super::volume;
 use crate::show::json;
 use clap::{Args, Subcommand};
-use node::failure::{Context, Outcome, bail};
+use failure::{Context, Outcome, bail};
 use serde_json::Value;
 use std::io::{Seek, Write};
 use std::net::{IpAddr, SocketAddr};

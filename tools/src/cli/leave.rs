@@ -7,8 +7,8 @@ use super::consent::{Consent, ask_to_continue};
 use crate::show::terminal::Stream;
 use clap::Args;
 use daemon::control::Request;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
-use node::report::answer::{Answer, DrainTarget, FsSetting, ProbeScope};
+use failure::{Context, EXIT_USAGE, Failure, Outcome};
+use reports::answer::{Answer, DrainTarget, FsSetting, ProbeScope};
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
 

@@ -3,10 +3,10 @@
 use super::DaemonChoice;
 use crate::show::{json, table};
 use daemon::control::Request;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::locks::Lock;
-use node::report::size::duration;
+use failure::Outcome;
+use reports::answer::Answer;
+use reports::locks::Lock;
+use reports::size::duration;
 use std::time::Duration;
 
 /// The daemon first waits for the other nodes, and then for the paths.

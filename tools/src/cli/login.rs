@@ -9,7 +9,7 @@ use super::restore::Site;
 use super::send::ask_text;
 use clap::{Args, FromArgMatches};
 use daemon::control::transfer::Order;
-use node::failure::{Failure, Outcome, bail};
+use failure::{Failure, Outcome, bail};
 
 /// sshd keeps the client's command here while it runs a forced one.
 const WANTED: &str = "SSH_ORIGINAL_COMMAND";

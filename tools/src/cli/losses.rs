@@ -5,9 +5,9 @@ use super::cluster::unexpected;
 use crate::show::json;
 use clap::{Args, Subcommand};
 use daemon::control::Request;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::losses::{BlockedProgram, Loss, LossReport};
+use failure::Outcome;
+use reports::answer::Answer;
+use reports::losses::{BlockedProgram, Loss, LossReport};
 use std::time::Duration;
 
 /// The daemon waits for its admission to the cluster, and for the other nodes.

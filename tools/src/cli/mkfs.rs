@@ -5,9 +5,9 @@ use super::cluster::{CHANGE, say_done};
 use clap::Args;
 use cluster::config::{Choice, Class};
 use daemon::control::{MkfsOrder, Request};
-use node::failure::{EXIT_USAGE, Failure, Outcome};
-use node::report::answer::FsSetting;
-use node::report::size::Size;
+use failure::{EXIT_USAGE, Failure, Outcome};
+use reports::answer::FsSetting;
+use reports::size::Size;
 use std::time::Duration;
 
 /// `mkfs.pulsarfs`.

@@ -4,7 +4,7 @@
 //! the administrator says so.
 
 use clap::Args;
-use node::failure::{EXIT_USAGE, Failure, Outcome};
+use failure::{EXIT_USAGE, Failure, Outcome};
 use services::Name;
 use services::spec::{self, PasswordHash, Spec};
 use std::io::Read;

@@ -10,12 +10,12 @@ use super::send::ask;
 use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::control::transfer::Order;
+use failure::Outcome;
 use fs::transfer::OWN_DIRECTORY;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::preview::{Contents, TargetPreview};
-use node::report::status::ServiceState;
-use node::report::transfer::TransferReport;
+use reports::answer::Answer;
+use reports::preview::{Contents, TargetPreview};
+use reports::status::ServiceState;
+use reports::transfer::TransferReport;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 

@@ -3,13 +3,16 @@
 use super::consent::Consent;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
-use node::failure::Outcome;
-use node::report::answer::{Answer, ProbeScope};
-use node::report::status::{Problem, Severity};
+use failure::Outcome;
+use reports::answer::{Answer, ProbeScope};
+use reports::status::{Problem, Severity};
 
 /// Returns the disks that may have failed, and prints those that no node could test.
 pub(super) fn doubts(client: &Client, scope: ProbeScope) -> Outcome<Vec<Problem>> {
-    let answer = client.call(Request::ProbeDisks(scope), node::PROBE_TIME_MAX + QUICK)?;
+    let answer = client.call(
+        Request::ProbeDisks(scope),
+        reports::rules::limits::PROBE_TIME_MAX + QUICK,
+    )?;
     let all = expect_answer!(answer, Answer::Probed { doubts } => doubts);
     let (notes, doubts): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|one| one.level == Severity::Ok);

@@ -7,10 +7,10 @@ use super::cluster::unexpected;
 use super::consent::Consent;
 use daemon::control::Request;
 use daemon::control::client::Client;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::problem::ProblemCode;
-use node::report::status::Status;
+use failure::Outcome;
+use reports::answer::Answer;
+use reports::problem::ProblemCode;
+use reports::status::Status;
 use std::time::Duration;
 
 /// The daemon waits for its admission to the cluster.

@@ -10,17 +10,17 @@ use cluster::config::TargetPlace;
 use cluster::ids::hex;
 use daemon::control::transfer::RoleOrder;
 use daemon::transfer::{without_damaged, without_rescued};
+use failure::{Cause, Context, EXIT_USAGE, Failure, Outcome, bail};
 use fs::transfer::OWN_DIRECTORY;
 use fs::transfer::receive::{ReceiveError, Target, TargetState};
 use fs::transfer::record::{Beginning, Decoder, Record, Subject, VERSIONS, Version};
 use fs::transfer::step::{Note, Purpose, StreamStep, Wants};
 use nix::poll::{PollFd, PollFlags, poll};
-use node::failure::{Cause, Context, EXIT_USAGE, Failure, Outcome, bail};
-use node::report::names::show_name;
-use node::report::replicas::NOT_MOUNTED;
-use node::report::size::human;
-use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{
+use reports::names::show_name;
+use reports::replicas::NOT_MOUNTED;
+use reports::size::human;
+use reports::status::SCHEMA_VERSION;
+use reports::transfer::{
     FlawedFile, Flaws, PartialStream, SnapshotId, TargetFailure, TargetReport,
 };
 use std::cell::Cell;

@@ -14,10 +14,10 @@ use daemon::clones;
 use daemon::disks::labels;
 use daemon::mounts::keep::loss_notes::Note;
 use daemon::settings::Settings;
-use node::failure::{Context, Outcome, bail};
-use node::report::losses::Cause;
-use node::report::size::human;
-use node::report::status::node_name;
+use failure::{Context, Outcome, bail};
+use reports::losses::Cause;
+use reports::size::human;
+use reports::status::node_name;
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -362,7 +362,7 @@ pub(super) fn run(place: &DaemonChoice, args: &RecoverArgs) -> Outcome<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::testing::three;
+    use reports::testing::three;
 
     #[test]
     fn parts_without_a_copy_are_reported() {

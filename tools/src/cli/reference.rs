@@ -4,7 +4,7 @@
 use super::{help, other_programs};
 use clap::{Arg, Command};
 use daemon::settings::{self, Settings};
-use node::report::status::ProblemCode;
+use reports::status::ProblemCode;
 use std::path::Path;
 
 const BLESS: &str = "PULSAR_BLESS=1 cargo test -p pulsar-tools reference";

@@ -10,14 +10,14 @@ use cluster::config::{ReplicaOptions, TimeOfDay};
 use daemon::control::client::Client;
 use daemon::control::transfer::{Order, RoleOrder, Start, Wish};
 use daemon::transfer::Address;
-use node::failure::{Outcome, bail};
-use node::report::answer::Answer;
-use node::report::replicas::{
+use failure::{Outcome, bail};
+use reports::answer::Answer;
+use reports::replicas::{
     ReplicaState, RoleStatus, advise_on_silence, describe_role, explain_promotion,
 };
-use node::report::size::{Size, duration, human};
-use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{ReplicaStatus, RunStatus, TransferReport};
+use reports::size::{Size, duration, human};
+use reports::status::SCHEMA_VERSION;
+use reports::transfer::{ReplicaStatus, RunStatus, TransferReport};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The last second that has a date with four digits.

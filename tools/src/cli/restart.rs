@@ -8,8 +8,8 @@ use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::process::log_file;
 use daemon::settings::Settings;
-use node::failure::{Cause, Failure, Outcome};
-use node::report::answer::{Answer, ProbeScope};
+use failure::{Cause, Failure, Outcome};
+use reports::answer::{Answer, ProbeScope};
 use std::time::Duration;
 
 const KEEPS_RUNNING: &str = "pulsard keeps running";
@@ -84,7 +84,7 @@ fn wait_for_absent(client: &Client) {
     let _ = client.call_with(
         Request::WaitForAbsent,
         None,
-        node::ABSENCE_TIME_MAX + QUICK,
+        reports::rules::limits::ABSENCE_TIME_MAX + QUICK,
         tell_note,
     );
 }

@@ -20,18 +20,18 @@ use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::control::transfer::{BesidePrograms, Order, RestoreOrder};
 use daemon::mounts::table::{mounted, mounted_at};
+use failure::{Context, Outcome, bail};
 use fs::transfer::Scope;
 use fs::transfer::receive::Omissions;
 use fs::transfer::record::{Path as Inner, Subject};
 use linux::Device;
 use linux::mounts::Mounted;
-use node::failure::{Context, Outcome, bail};
-use node::report::answer::Answer;
-use node::report::names::show_path;
-use node::report::preview::{Changes, show_time};
-use node::report::size::human;
-use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{
+use reports::answer::Answer;
+use reports::names::show_path;
+use reports::preview::{Changes, show_time};
+use reports::size::human;
+use reports::status::SCHEMA_VERSION;
+use reports::transfer::{
     Change, DifferenceLine, FlawedFile, RestoreReport, SnapshotId, TransferReport,
 };
 use std::ffi::OsStr;

@@ -3,8 +3,8 @@
 use crate::offline::exit;
 use crate::offline::salvage::{What, salvage};
 use crate::show::progress::Bar;
+use failure::Outcome;
 use nix::sys::stat::{Mode, umask};
-use node::failure::Outcome;
 
 pub(super) fn run(what: &What) -> Outcome<u8> {
     // Until a copy has its own permissions, only its owner may read it.

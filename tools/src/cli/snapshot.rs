@@ -10,12 +10,12 @@ use crate::show::{json, table_with};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use node::failure::{Outcome, bail};
-use node::name_at;
-use node::report::answer::Answer;
-use node::report::size::{duration, human};
-use node::report::snapshots::{NextRun, SnapshotList, SnapshotOrder, SnapshotStatus};
-use node::report::status::SCHEMA_VERSION;
+use failure::{Outcome, bail};
+use reports::answer::Answer;
+use reports::rules::schedule::name_at;
+use reports::size::{duration, human};
+use reports::snapshots::{NextRun, SnapshotList, SnapshotOrder, SnapshotStatus};
+use reports::status::SCHEMA_VERSION;
 use std::path::PathBuf;
 
 /// The tag of a hold for which the user has named none.
@@ -295,7 +295,7 @@ fn row(name: String, snapshot: &SnapshotStatus, now: Option<u64>) -> Vec<String>
     let target = held_by.iter().map(|to| format!("replicate to {to}"));
     let holders = Vec::from_iter(tags.chain(target).chain(used_by.iter().cloned())).join(", ");
     let now_s = now.unwrap_or_else(unix_seconds);
-    let age = if node::is_in_future(*taken, now_s) {
+    let age = if reports::rules::date::is_in_future(*taken, now_s) {
         "in the future".into()
     } else {
         format!("{} ago", duration(now_s.saturating_sub(*taken)))

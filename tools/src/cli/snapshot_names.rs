@@ -1,7 +1,7 @@
 //! Reads the names of snapshots from the command line. Each command takes both `FS NAME` and
 //! `FS@NAME`.
 
-use node::failure::{EXIT_USAGE, Failure, Outcome};
+use failure::{EXIT_USAGE, Failure, Outcome};
 use std::path::PathBuf;
 
 fn usage(text: String) -> Failure {

@@ -11,11 +11,11 @@ use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::mounts::{self, table};
 use daemon::settings::Settings;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::events::Kind;
-use node::report::status::Severity;
-use node::report::tenancies::Broken;
+use failure::Outcome;
+use reports::answer::Answer;
+use reports::events::Kind;
+use reports::status::Severity;
+use reports::tenancies::Broken;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 

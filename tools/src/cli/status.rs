@@ -14,12 +14,10 @@ use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::disks::labels;
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
-use node::failure::{Failure, Outcome};
-use node::report::answer::{Answer as Reply, ProbeScope};
-use node::report::size::human;
-use node::report::status::{
-    Answer, DiskStatus, Problem, ProblemCode, SCHEMA_VERSION, Severity, Status,
-};
+use failure::{Failure, Outcome};
+use reports::answer::{Answer as Reply, ProbeScope};
+use reports::size::human;
+use reports::status::{Answer, DiskStatus, Problem, ProblemCode, SCHEMA_VERSION, Severity, Status};
 use serde::Serialize;
 use std::path::Path;
 
@@ -445,8 +443,8 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
 mod tests {
     use super::*;
     use crate::show::status::resync_line;
-    use node::report::status::{Resync, assess};
-    use node::testing::{facts, three, view};
+    use reports::status::{Resync, assess};
+    use reports::testing::{facts, three, view};
 
     #[test]
     fn the_three_answers_come_first() {

@@ -7,9 +7,9 @@ use crate::show::json;
 use crate::show::progress::Bar;
 use clap::{Args, ValueEnum};
 use daemon::control::Request;
-use node::failure::{Failure, Outcome};
-use node::report::answer::{Answer, TaskAction, TaskReport, TaskState};
-use node::report::hurt::OlderVersions;
+use failure::{Failure, Outcome};
+use reports::answer::{Answer, TaskAction, TaskReport, TaskState};
+use reports::hurt::OlderVersions;
 use std::time::Duration;
 
 /// The idle timeout during a long task.

@@ -6,7 +6,7 @@ use super::DaemonChoice;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
 use daemon::mounts::table;
-use node::report::answer::Answer;
+use reports::answer::Answer;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -46,7 +46,7 @@ pub(super) fn run(args: &[OsString]) -> ExitCode {
     };
     let error = Command::new("/bin/umount").arg(options).args(args).exec();
     tell!("{}: cannot run /bin/umount: {error}", NAMES[1]);
-    ExitCode::from(node::failure::EXIT_MOUNT)
+    ExitCode::from(failure::EXIT_MOUNT)
 }
 
 /// Makes this node's changes durable, if the cluster can write.

@@ -1,15 +1,15 @@
 //! Refuses to replace a running daemon from which this program cannot take everything over.
 //!
 //! Excludes: the same check in the packages (`packaging/steps.sh`), which runs before this program
-//! is on the machine, and a daemon that starts beside older ones (`node::upgrade`).
+//! is on the machine, and a daemon that starts beside older ones (`upgrade` in `node`).
 
 use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::process::daemon_of;
 use daemon::settings::Settings;
-use node::failure::{Context, Failure, Outcome};
-use node::report::answer::Answer;
-use node::report::status::Status;
+use failure::{Context, Failure, Outcome};
+use reports::answer::Answer;
+use reports::status::Status;
 use services::shell::Supervisors;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;

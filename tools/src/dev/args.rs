@@ -2,7 +2,7 @@
 
 use super::DIR;
 use clap::{Args, Subcommand};
-use node::report::size::Size;
+use reports::size::Size;
 use std::ffi::OsString;
 use std::path::PathBuf;
 

@@ -6,8 +6,8 @@ use crate::daemons;
 use daemon::mounts::keep::fd_keeper::FdKeepers;
 use daemon::mounts::keep::killed;
 use daemon::mounts::keep::state_files::StateFiles;
+use failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use nix::sys::signal::Signal;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use services::shell::Supervisors;
 use std::time::Duration;
 

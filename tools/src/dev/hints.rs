@@ -2,7 +2,7 @@
 //! because neither a checkout nor an unpacked tarball puts `pulsar` on the `PATH`.
 
 use super::DIR;
-use node::report::names::shell_word;
+use reports::names::shell_word;
 use std::path::Path;
 
 /// The script `dev` passes its own name in this variable.

@@ -3,7 +3,7 @@
 //! the switch. Nothing outside these namespaces is changed. Their names come from the cluster's
 //! directory, so several clusters can be up.
 
-use node::failure::{Context, Failure, Outcome, bail};
+use failure::{Context, Failure, Outcome, bail};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

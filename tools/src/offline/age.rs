@@ -6,7 +6,7 @@
 
 use cluster::config::{Config, FsInfo, Member, MemberState};
 use cluster::{DiskId, Epoch, NodeId, VecMap, VecSet};
-use node::report::status::node_name;
+use reports::status::node_name;
 use std::path::PathBuf;
 
 /// The facts that a given disk states about itself.
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use cluster::FsId;
     use cluster::config::DiskHealth;
-    use node::testing::three;
+    use reports::testing::three;
 
     fn given(disks: &[u32]) -> VecMap<DiskId, Given> {
         let disk = Given {

@@ -9,11 +9,11 @@ use crate::show::progress::Bar;
 use clap::Args;
 use cluster::FsId;
 use cluster::config::FsInfo;
+use failure::{Context, Outcome};
 use fs::FileSystem;
 use fs::upkeep::frozen::Frozen;
-use node::failure::{Context, Outcome};
-use node::report::answer::TaskReport;
-use node::report::check::report_of;
+use reports::answer::TaskReport;
+use reports::check::report_of;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -134,7 +134,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let bad = source.repairable.lock().clone();
 
     let mut report = report_of(name, &fs, &found).await;
-    let plan = node::upkeep::repair::plan(name, &fs, &found).await;
+    let plan = reports::check::repair::plan(name, &fs, &found).await;
     report.lines.splice(..0, plan);
     if let good @ 1.. = bad.values().filter(|is_good| **is_good).count() {
         report.lines.push(format!(

@@ -4,9 +4,9 @@
 use super::{Disks, failed, open, run};
 use cluster::ids::hex;
 use cluster::{BlockNo, MirrorId};
+use failure::{Context, Outcome};
 use mirror::OfflineBlock;
 use mirror::format::Label;
-use node::failure::{Context, Outcome};
 use std::path::PathBuf;
 
 /// A block as an administrator names it.

@@ -14,7 +14,7 @@ pub const USAGE: u8 = 16;
 pub const CANCELLED: u8 = 32;
 
 /// The code for the result of a check or a repair.
-pub fn of(report: &node::report::answer::TaskReport) -> u8 {
+pub fn of(report: &reports::answer::TaskReport) -> u8 {
     match (report.found, report.repaired) {
         (0, 0) => CLEAN,
         (0, _) => CORRECTED,

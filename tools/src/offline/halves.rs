@@ -5,9 +5,9 @@
 
 use daemon::disks::labels::{Identity, identify};
 use daemon::disks::prepare;
+use failure::{Context, Failure, Outcome, bail};
 use mirror::format::halves::{BackLabel, Half};
 use mirror::{BlockDevice, SplitDevice, Ssd};
-use node::failure::{Context, Failure, Outcome, bail};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

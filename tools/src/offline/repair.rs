@@ -17,16 +17,15 @@ use crate::show::progress::Bar;
 use cluster::config::{BlockSpan, Config, DiskHealth, Drainee, Level, MemberState};
 use cluster::{BlockNo, BoxFuture, Cluster, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
 use daemon::host::wall_ns;
+use failure::{Context, Failure, Outcome, bail};
 use fs::upkeep::check::Progress;
 use fs::upkeep::repair::{Announcer, Change};
 use fs::{FileSystem, Ino};
 use mirror::{BlockHealth, Kind, Mirror, MirrorOptions, OpenDisk};
-use node::failure::{Context, Failure, Outcome, bail};
-use node::report::answer::TaskReport;
-use node::report::check::{place_of, report_of};
-use node::report::status::node_name;
-use node::time;
-use node::upkeep::repair::repair;
+use reports::answer::TaskReport;
+use reports::check::repair::repair;
+use reports::check::{place_of, report_of};
+use reports::status::node_name;
 use sld::Sld;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -278,8 +277,11 @@ impl WritableDisks {
             self.mirror.scrub_block(*block).await;
         }
 
-        let fs =
-            FileSystem::mount(Arc::new(sld.disk(self.id)), Arc::new(|| time(wall_ns()))).await?;
+        let fs = FileSystem::mount(
+            Arc::new(sld.disk(self.id)),
+            Arc::new(|| fs::Time::from_nanos(wall_ns())),
+        )
+        .await?;
         let found = fs.check(progress).await?;
         let keeps_older = !found.has_sound_structures() && self.has_older_metadata().await;
         if keeps_older {
@@ -336,7 +338,7 @@ mod tests {
 
     #[test]
     fn repairs_need_all_disks_and_no_daemon() {
-        let mut config = node::testing::three();
+        let mut config = reports::testing::three();
         config.epoch = Epoch(9);
         for node in config.nodes.values_mut() {
             node.recovered = Epoch(8);

@@ -1,8 +1,8 @@
 //! Renders the classes of disks and file systems for `pulsar status`.
 
 use super::status::colour;
-use node::report::size::human;
-use node::report::status::{FsStatus, Status};
+use reports::size::human;
+use reports::status::{FsStatus, Status};
 
 /// The space of each class. One class alone would only repeat the cluster's total.
 pub(super) fn space_lines(status: &Status) -> Vec<String> {

@@ -8,7 +8,7 @@ pub(crate) mod status;
 pub(crate) mod tables;
 pub(crate) mod terminal;
 
-use node::failure::{Context, Outcome};
+use failure::{Context, Outcome};
 use tables::Narrow;
 use terminal::Stream;
 

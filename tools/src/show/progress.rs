@@ -3,9 +3,9 @@
 use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::disks::prepare::Tell;
+use failure::Outcome;
 use indicatif::{ProgressBar, ProgressStyle};
-use node::failure::Outcome;
-use node::report::answer::Answer;
+use reports::answer::Answer;
 use std::io::IsTerminal;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};

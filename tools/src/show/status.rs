@@ -5,9 +5,9 @@ use super::terminal::Stream;
 use cluster::Layer;
 use cluster::config::Schedule;
 use mirror::DiskErrors;
-use node::report::replicas::describe_role;
-use node::report::size::{duration, human};
-use node::report::status::{
+use reports::replicas::describe_role;
+use reports::size::{duration, human};
+use reports::status::{
     Answer, CopyState, DiskState, DiskStatus, FsStatus, MemberStanding, MirrorStatus, NodeStatus,
     Problem, ReplicaLag, Resync, ServiceState, ServiceStatus, Severity, SnapshotSummary, Status,
     layer_name,
@@ -636,7 +636,7 @@ fn snapshots_line(summary: &SnapshotSummary) -> Option<String> {
         .map(|line| format!("    {line}"))
 }
 
-fn copy_text(copy: &node::report::status::CopyStatus) -> String {
+fn copy_text(copy: &reports::status::CopyStatus) -> String {
     let (level, state) = match (copy.state, copy.reachable) {
         (CopyState::InSync, true) => (Severity::Ok, "in sync"),
         (CopyState::InSync, false) => (Severity::Bad, "in sync, unreachable"),

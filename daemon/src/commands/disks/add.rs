@@ -14,11 +14,11 @@ use crate::settings::{DiskSetting, Settings, remove_disk};
 use cluster::DiskId;
 use cluster::config::{Applied, Class, ClassCommand, Command, Config, Drainee, PoolCommand};
 use consensus::shell::identity;
+use failure::{Context, Failure, Outcome, bail};
 use mirror::{BlockDevice, FileDevice, OpenDisk};
 use node::Device;
-use node::admin::sole_copies::{describe_stranded, keeping_sole_copies, left_behind};
-use node::failure::{Context, Failure, Outcome, bail};
-use node::report::outdated_copies;
+use reports::outdated_copies;
+use reports::rules::sole_copies::{describe_stranded, keeping_sole_copies, left_behind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

@@ -5,12 +5,12 @@ use crate::disks::labels::Identity;
 use crate::disks::{backing, labels, open, prepare};
 use crate::settings::{Settings, remove_disk};
 use cluster::config::{Applied, Command, Config};
+use failure::{Context, Failure, Outcome, bail};
 use mirror::format::halves::Half;
 use mirror::{BlockDevice, FileDevice, OpenDisk, SplitDevice, Ssd};
 use node::admin::How;
-use node::failure::{Context, Failure, Outcome, bail};
-use node::report::events::Kind;
 use node::{Answers, Device};
+use reports::events::Kind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

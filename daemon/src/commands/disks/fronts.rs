@@ -10,14 +10,14 @@ use crate::disks::labels;
 use crate::disks::prepare::Tell;
 use crate::disks::ssds::new_front_id;
 use cluster::DiskId;
+use failure::{Context, Outcome, bail};
 use mirror::format::Geometry;
 use mirror::format::halves::{BackLabel, front_blocks};
 use mirror::{BlockDevice, FileDevice};
 use node::Answers;
-use node::admin::departures::refusal;
-use node::failure::{Context, Outcome, bail};
-use node::report::events::Kind;
-use node::report::status::node_name;
+use reports::events::Kind;
+use reports::rules::departures::refusal;
+use reports::status::node_name;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -8,9 +8,9 @@
 use crate::commands::Commands;
 use crate::disks::prepare::{Candidate, Tell};
 use cluster::{Command, DiskId};
+use failure::{Context, Outcome, bail};
 use mirror::{BlockDevice, Ssd};
-use node::admin::departures::refusal;
-use node::failure::{Context, Outcome, bail};
+use reports::rules::departures::refusal;
 use std::sync::Arc;
 use tokio::sync::MutexGuard;
 

@@ -8,7 +8,7 @@ use crate::disks::labels::{self, Labels, RECORDING};
 use crate::disks::prepare::stable_name;
 use crate::settings::{Settings, add_disk, remove_disk};
 use cluster::ids::hex;
-use node::failure::Outcome;
+use failure::Outcome;
 use std::path::{Path, PathBuf};
 
 impl Commands {

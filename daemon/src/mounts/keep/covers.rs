@@ -10,9 +10,9 @@
 
 use crate::mounts::restore::binds::{self, Namespace};
 use crate::mounts::{Mounts, Remembered, table};
+use failure::{Context, Outcome, bail};
 use linux::look::{self, patiently};
 use linux::mounts::Mounted;
-use node::failure::{Context, Outcome, bail};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};

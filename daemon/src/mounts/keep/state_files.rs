@@ -17,7 +17,7 @@ use fuse::{EndedMount, MountState};
 use linux::Device;
 use linux::look::{self, Look, patiently};
 use node::losses::Inherited;
-use node::report::losses::Cause;
+use reports::losses::Cause;
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io;

@@ -6,10 +6,10 @@
 
 use crate::units::{self, BlockedUnits};
 use fuse::Server;
-use node::report::losses::{BlockReason, BlockedProgram, Blocklist};
-use node::report::names::show_name;
-use node::report::tenancies::{BrokenProgram, RefusedGroup};
 use parking_lot::Mutex;
+use reports::losses::{BlockReason, BlockedProgram, Blocklist};
+use reports::names::show_name;
+use reports::tenancies::{BrokenProgram, RefusedGroup};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

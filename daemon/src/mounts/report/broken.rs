@@ -6,9 +6,9 @@
 
 use crate::mounts::Mounts;
 use node::Answers;
-use node::report::answer::Answer;
-use node::report::status::SCHEMA_VERSION;
-use node::report::tenancies::{Broken, LiveMount};
+use reports::answer::Answer;
+use reports::status::SCHEMA_VERSION;
+use reports::tenancies::{Broken, LiveMount};
 use std::time::Duration;
 use tokio::time::Instant;
 

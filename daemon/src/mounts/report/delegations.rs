@@ -10,8 +10,8 @@
 use fuse::StopDelegations;
 use nix::unistd::{AccessFlags, access};
 use node::Node;
-use node::report::events::Kind;
-use node::report::status::{Problem, ProblemCode, Status};
+use reports::events::Kind;
+use reports::status::{Problem, ProblemCode, Status};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Notes the mounts of this node whose watchers miss the changes of other nodes, or hear of them
 //! late, despite `events=on`.
 
-use node::report::status::{Problem, ProblemCode, Status};
+use reports::status::{Problem, ProblemCode, Status};
 
 /// A gap stays in the notes for this long.
 const GAP_NOTED_S: u64 = 3600;
@@ -56,8 +56,8 @@ pub(crate) fn add_to(status: &mut Status, now_s: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::report::status::{MountEvents, MountInfo, assess};
-    use node::testing::{facts, three, view};
+    use reports::status::{MountEvents, MountInfo, assess};
+    use reports::testing::{facts, three, view};
 
     #[test]
     fn notes_of_gaps_and_delays_expire() {

@@ -12,7 +12,7 @@
 use crate::mounts::restore::binds;
 use linux::Device;
 use linux::mounts::{self, Mounted};
-use node::report::status::MountInfo;
+use reports::status::MountInfo;
 use rustix::fs::{CWD, Dir, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};

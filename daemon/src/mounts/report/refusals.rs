@@ -5,8 +5,8 @@ use cluster::FsId;
 use fs::Ino;
 use fuse::{OnRefusal, Refusal, RefusedOpen};
 use node::Node;
-use node::report::events::Kind;
-use node::report::names::show_name;
+use reports::events::Kind;
+use reports::names::show_name;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 

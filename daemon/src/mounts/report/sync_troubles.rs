@@ -3,8 +3,8 @@
 
 use fuse::{OnSyncTrouble, SyncTrouble};
 use node::Node;
-use node::report::events::Kind;
-use node::report::names::show_name;
+use reports::events::Kind;
+use reports::names::show_name;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;

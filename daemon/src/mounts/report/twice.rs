@@ -6,7 +6,7 @@
 //! Excludes: bind mounts and further mounts, which share the cache of their first mount.
 
 use crate::mounts::{Mounts, Source};
-use node::report::status::{Problem, ProblemCode, Status};
+use reports::status::{Problem, ProblemCode, Status};
 use std::collections::BTreeMap;
 use std::path::Path;
 

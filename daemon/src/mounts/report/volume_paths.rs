@@ -7,7 +7,7 @@
 
 use crate::mounts::{Mounts, table};
 use linux::mounts::Mounted;
-use node::report::status::MountInfo;
+use reports::status::MountInfo;
 use std::cell::LazyCell;
 use std::path::Path;
 

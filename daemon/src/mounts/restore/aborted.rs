@@ -8,7 +8,7 @@
 //! of the volumes would make a second one.
 
 use crate::mounts::{Mounts, Remembered, table};
-use node::failure::Outcome;
+use failure::Outcome;
 use std::sync::Arc;
 use std::time::Duration;
 

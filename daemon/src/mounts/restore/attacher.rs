@@ -6,10 +6,10 @@
 
 use crate::mounts::serve::further::is_hidden;
 use crate::mounts::table;
+use failure::{Context, Failure, Outcome, bail};
 use fuse::{Detached, Unmount};
 use linux::Device;
 use linux::mounts::Mounted;
-use node::failure::{Context, Failure, Outcome, bail};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Follows the mounts inside a Pulsar mount that the daemon replaces.
 
 use crate::mounts::{Mounts, Remembered, table};
-use node::failure::Outcome;
+use failure::Outcome;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 

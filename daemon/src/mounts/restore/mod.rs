@@ -20,11 +20,11 @@ use super::keep::restart::Handed;
 use super::serve::Session;
 use super::{Held, Mounts, Remembered, table, utab};
 use cluster::{BoxFuture, Layer};
+use failure::{Context, Outcome};
 use fs::ops::Opens;
 use fuse::Begun;
 use linux::mounts::Mounted;
-use node::failure::{Context, Outcome};
-use node::report::events::Kind;
+use reports::events::Kind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -14,12 +14,12 @@
 use super::binds::{Bind, Manner};
 use crate::mounts::table::{in_namespace, mounted_at};
 use crate::mounts::{Mounts, Remembered};
+use failure::{Context, Outcome, bail};
 use linux::bind_flags::Flags;
 use linux::dead_mount::{self, How};
 use linux::{Device, procfs};
 use nix::libc;
 use nix::sched::{CloneFlags, unshare};
-use node::failure::{Context, Outcome, bail};
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx,
 };

@@ -4,8 +4,8 @@
 //! replaced it.
 
 use crate::mounts::{Mounts, Remembered, table};
-use node::failure::Failure;
-use node::report::status::{Problem, ProblemCode};
+use failure::Failure;
+use reports::status::{Problem, ProblemCode};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,8 +16,8 @@
 use super::{attacher, binds};
 use crate::mounts::serve::further::{is_hidden, own_table};
 use crate::mounts::{Mounts, Remembered, State, table};
+use failure::Outcome;
 use linux::mounts::{self, Mounted};
-use node::failure::Outcome;
 use std::fs::File;
 use std::io;
 use std::time::Duration;

@@ -4,12 +4,12 @@
 use crate::mounts::Mounts;
 use cluster::FsId;
 use cluster::config::Config;
+use failure::{Context, Outcome};
 use fuse::{Lost, LostLock, Server, WritebackFailure};
 use node::Node;
-use node::failure::{Context, Outcome};
 use node::losses;
-use node::report::losses::{Cause, LockHolder};
-use node::report::names::show_name;
+use reports::losses::{Cause, LockHolder};
+use reports::names::show_name;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 

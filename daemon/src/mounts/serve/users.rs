@@ -4,7 +4,7 @@ use crate::mounts::Mounts;
 use cluster::FsId;
 use fs::Ino;
 use fuse::Reliance;
-use node::report::users::{FileUse, FileUser};
+use reports::users::{FileUse, FileUser};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

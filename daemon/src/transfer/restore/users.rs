@@ -7,9 +7,9 @@
 
 use crate::control::transfer::BesidePrograms;
 use crate::transfer::Opened;
+use failure::{Outcome, bail};
 use fs::Ino;
-use node::failure::{Outcome, bail};
-use node::report::users::FileUser;
+use reports::users::FileUser;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;

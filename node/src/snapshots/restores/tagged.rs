@@ -8,17 +8,11 @@
 
 use super::Entry;
 use crate::SnapshotHold;
-use crate::failure::Outcome;
 use crate::node::Node;
-use cluster::config::{
-    Config, Level, RestoreEnd, RestoreRecord, RetentionCommand, SnapshotPoint, Work,
-};
+use cluster::config::{Level, RestoreEnd, RestoreRecord, RetentionCommand, SnapshotPoint, Work};
 use cluster::{FsId, VecSet};
-
-/// The tag of a restore's source begins with this.
-const SOURCE: &str = "unfinished-restore-";
-/// That of the snapshot with the present has this before the source's tag.
-const SAVED: &str = "before-";
+use failure::Outcome;
+use reports::rules::restore_tags::{SAVED, SOURCE, left_behind};
 
 /// The holds of one running restore.
 pub(super) struct Tagged {
@@ -110,22 +104,6 @@ impl Tagged {
         node.record_holds(self.fs).await;
         Ok(())
     }
-}
-
-/// The tags of the restores that no longer run, each with its snapshot.
-fn left_behind(config: &Config, fs: FsId) -> Vec<(SnapshotPoint, String)> {
-    let running = config.unrecorded_restores(fs);
-    let mut tags = config.retention_of(fs).tags.to_vec();
-    tags.retain(|(number, tag)| {
-        tag.starts_with(SOURCE) && running.iter().all(|(_, held)| held != number)
-    });
-    tags
-}
-
-/// The snapshots whose tags tell of an interrupted restore.
-pub(crate) fn interrupted_sources(config: &Config, fs: FsId) -> VecSet<SnapshotPoint> {
-    let tags = left_behind(config, fs).into_iter();
-    tags.map(|(number, _)| number).collect()
 }
 
 /// Ends the tags of the interrupted restores from some snapshots. Returns whether there were any.

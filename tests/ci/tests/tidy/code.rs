@@ -300,6 +300,7 @@ fn cores_are_pure() {
             "mirror/src/",
             "sld/src/",
             "fs/src/",
+            "reports/src/",
             "node/src/",
             "services/src/",
             "services/kv/src/",

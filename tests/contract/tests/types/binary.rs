@@ -27,7 +27,8 @@ pub(crate) fn facts(source: &Source, roots: &[&str]) -> Vec<String> {
 
     for id in &reached {
         for (declaration, bytes) in samples(source, id, &[]) {
-            facts.push(format!("{} {declaration} ={}", id.module[0], hex(&bytes)));
+            let owner = crate::renames::recorded_crate(&id.module[0]);
+            facts.push(format!("{owner} {declaration} ={}", hex(&bytes)));
         }
     }
     facts

@@ -51,6 +51,14 @@ pub(crate) enum Rename {
     },
 }
 
+/// The name with which the facts of a crate begin. The reports were recorded as a part of `node`.
+pub(crate) fn recorded_crate(name: &str) -> &str {
+    match name {
+        "reports" => "node",
+        other => other,
+    }
+}
+
 fn ends_word(letter: char) -> bool {
     !letter.is_alphanumeric() && letter != '_'
 }

@@ -21,7 +21,11 @@ pub(crate) fn facts(source: &Source, roots: &[&str]) -> Vec<String> {
 
 fn facts_of_type(source: &Source, id: &TypeId) -> Vec<String> {
     let definition = source.definition(id, &[]);
-    let owner = format!("{} {}", id.module[0], definition.name);
+    let owner = format!(
+        "{} {}",
+        crate::renames::recorded_crate(&id.module[0]),
+        definition.name
+    );
     let options = &definition.options;
     match &definition.body {
         Body::Converted(other) => vec![format!("{owner}: {}", value(other))],

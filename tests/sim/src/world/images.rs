@@ -9,7 +9,7 @@ use consensus::raft::refound::newest;
 use consensus::shell::driver::ClusterNode;
 use consensus::store::{MemoryStore, Saved, Store};
 use mirror::config_copy;
-use node::report::status::ProblemCode;
+use reports::status::ProblemCode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

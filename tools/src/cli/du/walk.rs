@@ -7,7 +7,7 @@
 //! - Only a name that has vanished is left out without a report.
 
 use cluster::numbering::{Numbering, SNAPSHOT_DIR_KEY};
-use node::report::names::show_name;
+use reports::names::show_name;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxAttributes, StatxFlags, openat, statx,
 };

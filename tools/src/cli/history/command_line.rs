@@ -6,7 +6,7 @@
 use crate::cli::token::TOKEN_SIGN;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use node::report::names::show_name;
+use reports::names::show_name;
 use std::os::unix::ffi::OsStrExt;
 
 /// This stands for a value that may be secret.

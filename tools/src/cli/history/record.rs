@@ -11,7 +11,7 @@ use crate::cli::DaemonChoice;
 use clap::{ArgMatches, Command, FromArgMatches};
 use daemon::history::spool::{Spool, SpoolFile, SpooledCommand};
 use daemon::settings::Settings;
-use node::report::names::show_name;
+use reports::names::show_name;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;

@@ -15,11 +15,11 @@ use daemon::mounts::table::{
     take_away,
 };
 use daemon::mounts::{Source, utab};
+use failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome, bail};
 use fuse::{Begun, Detached, kernel_lacks};
 use linux::mounts::SOURCE_PREFIX;
 use nix::sys::signal::{SigSet, Signal};
-use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome, bail};
-use node::report::answer::Answer;
+use reports::answer::Answer;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;

@@ -4,7 +4,7 @@
 use crate::cli::DaemonChoice;
 use crate::cli::send::ask;
 use daemon::control::transfer::Order;
-use node::failure::{Context, Outcome};
+use failure::{Context, Outcome};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirEntryExt;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! The option `--path`, which limits a snapshot or a schedule to some directories.
 
 use super::super::{DaemonChoice, inner_paths, restore};
-use node::failure::{EXIT_USAGE, Failure, Outcome};
+use failure::{EXIT_USAGE, Failure, Outcome};
 use std::path::PathBuf;
 
 /// The directories that the user means, as paths from the root of the file system. None means the
@@ -23,5 +23,5 @@ pub(super) fn resolve(place: &DaemonChoice, fs: &str, paths: &[PathBuf]) -> Outc
         };
         inside.push(text.to_owned());
     }
-    Ok(node::normal_paths(&inside))
+    Ok(reports::rules::scope_paths::normal_paths(&inside))
 }

@@ -9,10 +9,10 @@ use cluster::config::{
     Schedule, ScheduleEdit, SchedulePeriods, ScopedSchedule, SnapshotPoint, TimeOfDay,
 };
 use cluster::shell::clock::unix_seconds;
-use node::Periods;
-use node::failure::{Cause, Outcome, bail};
-use node::report::names::shell_word;
-use node::report::snapshots::{SnapshotList, SnapshotOrder};
+use failure::{Cause, Outcome, bail};
+use reports::names::shell_word;
+use reports::rules::schedule::Periods;
+use reports::snapshots::{SnapshotList, SnapshotOrder};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -312,7 +312,7 @@ fn describe(list: &SnapshotList, paths: &[String]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::report::snapshots::SnapshotStatus;
+    use reports::snapshots::SnapshotStatus;
 
     #[test]
     fn an_omitted_option_keeps_its_value() {

@@ -10,10 +10,10 @@ use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::QUICK;
 use daemon::rates::{Report, Waited};
-use node::failure::{Context, Outcome};
-use node::report::answer::{Answer, Work};
-use node::report::programs::CountStep;
+use failure::{Context, Outcome};
 use programs::{Programs, Sort, Watch};
+use reports::answer::{Answer, Work};
+use reports::programs::CountStep;
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -230,8 +230,8 @@ pub(super) fn run(place: &DaemonChoice, args: &TopArgs) -> Outcome<u8> {
 mod tests {
     use super::*;
     use cluster::shell::meter::Reading;
-    use node::report::answer::Waits;
-    use node::report::status::SCHEMA_VERSION;
+    use reports::answer::Waits;
+    use reports::status::SCHEMA_VERSION;
 
     fn work(uptime_ms: u64, writes: u64) -> Work {
         // A range of durations that ends at 1.024 ms.

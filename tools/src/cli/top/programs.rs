@@ -9,11 +9,9 @@ use crate::show::terminal::Screen;
 use clap::ValueEnum;
 use console::measure_text_width;
 use daemon::control::Request;
-use node::failure::Outcome;
-use node::report::answer::Answer;
-use node::report::programs::{
-    CallCounts, CountStep, NodePrograms, ProgramName, ProgramOrder, Ranking,
-};
+use failure::Outcome;
+use reports::answer::Answer;
+use reports::programs::{CallCounts, CountStep, NodePrograms, ProgramName, ProgramOrder, Ranking};
 use serde::Serialize;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -336,7 +334,7 @@ impl Programs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::report::programs::{FileLoad, ProgramLoad};
+    use reports::programs::{FileLoad, ProgramLoad};
 
     fn node(name: &str, elapsed_ms: u64, calls: impl Iterator<Item = u64>) -> NodePrograms {
         let program = |calls| {

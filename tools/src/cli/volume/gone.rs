@@ -3,8 +3,8 @@
 use super::{Which, of_claim, only_volume, removed, resolve};
 use crate::cli::consent::Consent;
 use crate::cli::restore::{SourceHold, require_unused};
-use node::failure::{Outcome, bail};
-use node::report::size::human;
+use failure::{Outcome, bail};
+use reports::size::human;
 use volumes::{Handle, Name, Volumes};
 
 pub(super) struct Gone {

@@ -14,14 +14,14 @@ use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use daemon::settings::Settings;
 use daemon::volumes::Driver;
+use failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use gone::Gone;
 use link::Link;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
-use node::report::answer::Answer;
-use node::report::size::{Size, human};
-use node::report::status::SCHEMA_VERSION;
-use node::report::volumes::{VolumeAnswer, VolumeOrder};
 use removed::WhichRemoved;
+use reports::answer::Answer;
+use reports::size::{Size, human};
+use reports::status::SCHEMA_VERSION;
+use reports::volumes::{VolumeAnswer, VolumeOrder};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -888,7 +888,7 @@ mod tests {
 
     #[test]
     fn the_daemon_knows_the_same_name() {
-        assert_eq!(volumes::FS_NAME, node::report::volumes::FS_NAME);
+        assert_eq!(volumes::FS_NAME, reports::volumes::FS_NAME);
     }
 
     #[test]

@@ -6,12 +6,12 @@ use cluster::config::Class;
 use cluster::shell::meter::Reading;
 use contract::source;
 use mirror::DiskErrors;
-use node::report::answer::Work;
-use node::report::healing::{AbsentDisk, HealingStatus, HinderedCopies, Hindrance, StandInDisk};
-use node::report::quotas::{QuotaStatus, Subject};
-use node::report::status::{ClassStatus, MountEvents, MountInfo, Status, assess};
-use node::report::volumes::VolumeStatus;
-use node::testing::{facts, three, view};
+use reports::answer::Work;
+use reports::healing::{AbsentDisk, HealingStatus, HinderedCopies, Hindrance, StandInDisk};
+use reports::quotas::{QuotaStatus, Subject};
+use reports::status::{ClassStatus, MountEvents, MountInfo, Status, assess};
+use reports::testing::{facts, three, view};
+use reports::volumes::VolumeStatus;
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -102,7 +102,7 @@ fn full_page() -> String {
     });
     let quotas = [("data".to_owned(), accounts.to_vec())].into();
     // A metric whose value is private would be missing.
-    let status = node::report::public::status(full_status()).unwrap();
+    let status = reports::public::status(full_status()).unwrap();
     let counts = of_quota_counts("test", &[QuotaCount::default()]);
     render(&status, &work) + &counts + &of_quotas("test", &quotas)
 }

@@ -1,0 +1,222 @@
+//! Says when the healing begins, how far it is, or why it cannot.
+//!
+//! Invariant: the problem of the absent disk or node stays as it is, also when the data is safe
+//! again.
+
+use super::{BLOCK, Facts, Problem, ProblemCode, Status, list};
+use crate::healing::{AbsentDisk, HealingStatus, Hindrance};
+use crate::size::human;
+use cluster::config::HealingSwitch;
+use cluster::{Config, DiskId, MirrorId, VecSet};
+use std::collections::BTreeMap;
+
+pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
+    if !status.current {
+        return;
+    }
+    let has_full_disk = !facts.no_space.is_empty();
+    let healing = HealingStatus::of(config, &facts.absences, has_full_disk);
+
+    let is_mirrored = config.filesystems.values().any(|fs| fs.copies > 1);
+    if is_mirrored && !healing.enabled {
+        status.raise(stopped(config));
+    }
+
+    // The disks of a node that is down share their fate, and so one note.
+    let mut groups = BTreeMap::<(&str, Option<DiskId>), Vec<&AbsentDisk>>::new();
+    for disk in &healing.absent {
+        let id = DiskId(disk.id);
+        let own = Some(id).filter(|id| config.disks[id].is_out());
+        groups.entry((&disk.node, own)).or_default().push(disk);
+    }
+    for ((node, own), disks) in groups {
+        if let Some(problem) = of_absence(node, &disks) {
+            let mut problem = problem.of_node(node);
+            problem.subject.disk = own;
+            status.raise(problem);
+        }
+    }
+    status.healing = Some(healing);
+}
+
+fn stopped(config: &Config) -> Problem {
+    let why = match config.stand_ins.switch {
+        HealingSwitch::Undecided => {
+            "the cluster can now heal by itself, but that is off after an upgrade"
+        }
+        HealingSwitch::On | HealingSwitch::Stopped => "an administrator has stopped the healing",
+    };
+    let what = format!("{why}; the data of a dead disk lacks a copy until somebody replaces it");
+    let action = "run 'pulsar heal start', unless the disks lie on overcommitted thin storage";
+    Problem::new(ProblemCode::HealStopped, what, action)
+}
+
+/// Describes the absent disks of one node. `None` if `heal_stopped` says it all.
+fn of_absence(node: &str, disks: &[&AbsentDisk]) -> Option<Problem> {
+    let mut sum = AbsentDisk {
+        due_in_s: disks.iter().map(|disk| disk.due_in_s).min()?,
+        ..AbsentDisk::default()
+    };
+    for disk in disks {
+        sum.healed_bytes += disk.healed_bytes;
+        sum.filling_bytes += disk.filling_bytes;
+        sum.waiting_bytes += disk.waiting_bytes;
+        for hindered in &disk.hindrances {
+            sum.add_unhealed(hindered.reason, hindered.size_bytes);
+        }
+    }
+    let easiest = sum.hindrances.first().map(|hindered| hindered.reason);
+    if easiest == Some(Hindrance::Stopped) && sum.healed_bytes == 0 {
+        return None;
+    }
+
+    let names = list(disks.iter().map(|disk| DiskId(disk.id)));
+    let total = sum.healed_bytes + sum.filling_bytes + sum.waiting_bytes + sum.unhealed_bytes;
+    let copies = format!("{} of copies on {names} of node {node}", human(total));
+    let progress = sum.progress();
+    let what = format!("{copies} are absent: {progress}");
+
+    let remedy = easiest.and_then(remedy);
+    Some(match remedy {
+        Some(remedy) if sum.due_in_s == 0 => {
+            // The subject of an alert has only the first clause, so that must be the bad news.
+            let what = format!("the healing is incomplete for the {copies}; {progress}");
+            Problem::new(ProblemCode::HealIncomplete, what, remedy)
+        }
+        _ if sum.waiting_bytes > 0 => {
+            let action = "nothing; for a long maintenance, 'pulsar heal --after 8h' waits longer";
+            Problem::new(ProblemCode::Healing, what, action)
+        }
+        _ => {
+            let action = "bring the absent copies back, or replace them, as their problem says";
+            Problem::new(ProblemCode::Healing, what, action)
+        }
+    })
+}
+
+/// What lets the healing go on. `None` if another problem or note says that.
+fn remedy(hindrance: Hindrance) -> Option<&'static str> {
+    match hindrance {
+        Hindrance::FullDisk => Some("solve no_room; the healing then continues by itself"),
+        Hindrance::Pool => {
+            Some("bring the absent copies back or replace them, or add disks ('pulsar disk add')")
+        }
+        Hindrance::Storage => Some(
+            "free some space below the disk files of the other nodes, or bring the absent copies \
+             back or replace them",
+        ),
+        Hindrance::NoNode => {
+            Some("bring the absent copies back or replace them, or add a node with a disk")
+        }
+        Hindrance::Stopped | Hindrance::Repair | Hindrance::NoSource => None,
+    }
+}
+
+/// Says how much is left of each file system with a single copy that has some of these mirrors.
+pub(super) fn intact_parts(config: &Config, lost: &[MirrorId]) -> String {
+    let mut text = String::new();
+    for (id, fs) in &config.filesystems {
+        if fs.copies > 1 || !fs.mirrors.iter().any(|mirror| lost.contains(mirror)) {
+            continue;
+        }
+
+        let mut intact = VecSet::from_iter(fs.mirrors.iter().copied());
+        intact.retain(|mirror| {
+            config
+                .in_sync_disks(*mirror)
+                .iter()
+                .any(|disk| config.serves(*disk))
+        });
+        let [intact, all] =
+            [config.blocks_in(&intact), config.size_of(*id)].map(|blocks| human(blocks * BLOCK));
+        text += &format!(
+            "; {intact} of the {all} of file system {} are still intact",
+            fs.name
+        );
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::healing::{AbsenceReading, HealingFacts};
+    use crate::status::assess;
+    use crate::testing::{facts, three, view};
+    use cluster::{Command, NodeId};
+
+    /// The notes and problems of the healing, when d2 has been dead for some minutes.
+    fn told(switch: HealingSwitch, minutes: u64, has_full_disk: bool) -> Vec<Problem> {
+        let mut config = three();
+        config.stand_ins.switch = switch;
+        let disk = DiskId(2);
+        config.apply(&Command::DiskFault { disk });
+
+        let mut facts = facts();
+        let away_s = 60 * minutes;
+        let counted_s = away_s;
+        facts.absences.push(HealingFacts {
+            absences: vec![AbsenceReading {
+                disk,
+                away_s,
+                counted_s,
+            }],
+            ..HealingFacts::default()
+        });
+        if has_full_disk {
+            facts
+                .no_space
+                .push((NodeId(1), "disk d1".into(), "full".into()));
+        }
+
+        let status = assess(&view(config), &facts);
+        assert!(
+            status
+                .problems
+                .iter()
+                .any(|one| one.is(ProblemCode::DiskFaulted))
+        );
+        let mut all = [status.problems, status.notes].concat();
+        all.retain(|one| one.code_name().starts_with("heal"));
+        all
+    }
+
+    #[test]
+    fn status_says_when_or_why_not() {
+        for (switch, minutes, has_full_disk, code, text) in [
+            (
+                HealingSwitch::On,
+                18,
+                false,
+                ProblemCode::Healing,
+                "get 2.0 GiB in 42 min",
+            ),
+            (
+                HealingSwitch::On,
+                18,
+                true,
+                ProblemCode::Healing,
+                "waits for space",
+            ),
+            (
+                HealingSwitch::On,
+                60,
+                true,
+                ProblemCode::HealIncomplete,
+                "incomplete for the 2.0 GiB of copies on d2 of node n2; 2.0 GiB can get no \
+                 stand-in, because a disk waits for space",
+            ),
+            (
+                HealingSwitch::Undecided,
+                60,
+                false,
+                ProblemCode::HealStopped,
+                "after an upgrade",
+            ),
+        ] {
+            let told = told(switch, minutes, has_full_disk);
+            assert_eq!(told.len(), 1, "{told:?}");
+            assert!(told[0].is(code) && told[0].what.contains(text), "{told:?}");
+        }
+    }
+}
