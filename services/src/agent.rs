@@ -1,142 +1,43 @@
-//! A node's part in the services: it publishes what its machine offers, follows the state, and
-//! takes the resource groups that fall to it.
+//! A node's part in the services, from its start to its end: it follows the state, takes the
+//! resource groups that fall to it, and passes each client on to its product.
 //!
 //! Invariants:
 //! - A node that allows no user, and has inherited neither a group nor a guard, runs no task here.
-//! - When the node loses its locks, its supervisors and their programs are killed before any call
-//!   of theirs can continue.
 //! - No lock is taken or released while the daemon hands its locks to the next one.
 //!
-//! Excludes: one group's term (`resource_group`), and the commands (`admin`).
+//! Excludes: one group's term (`owner`), and the commands (`admin`).
 
-use crate::calls::Calls;
-use crate::groups::catalog::{Service, Term};
-use crate::groups::hooks::LateHook;
-use crate::groups::lock::{self, Lock};
-use crate::groups::rehearsal::{self, Series};
-use crate::groups::world::{Offer, World};
-use crate::programs::strays::UnitDirs;
+use crate::base::offer::OFFER_TIME_MAX;
+use crate::base::survey::SURVEY_AGE_MAX;
+use crate::base::{Services, Stage, is_recovered, rehearsal};
+use crate::catalog::Term;
+use crate::catalog::listen_address::ListenAddress;
+use crate::lock::{self, Lock};
+use crate::machine::{ClientServer, Connection};
+use crate::name::Name;
 use crate::report::Overview;
-use crate::safety::Safety;
-use crate::spec::{Address, ROOT, Spec};
-use crate::store::Store;
-use crate::{ListenAddress, Machine, Means, Name, Part, Survey, Trial, store};
-use cluster::config::Revert;
+use crate::spec::Kind;
+use crate::store;
+use crate::world::{Offer, World};
 use cluster::node::Role;
-use cluster::{Instant, Layer, Timing, View, watch};
+use cluster::{BoxFuture, Instant};
 use failure::{Failure, Outcome};
-use node::Node;
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use sld::ObjectId;
+use kv::Ending;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedMutexGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard};
 use tokio::time::{sleep, timeout};
 
-/// The notice that the state has changed.
-const CHANGED: ObjectId = ObjectId::Task(u32::MAX - 2, 2);
-/// The notice that asks each node to bring its offer up to date.
-const OFFER: ObjectId = ObjectId::Task(u32::MAX - 2, 3);
-/// The notice that asks each node to guard the units of the newest catalog.
-const GUARD: ObjectId = ObjectId::Task(u32::MAX - 2, 8);
 /// How often the node looks at its own means.
 const TICK: Duration = Duration::from_millis(500);
 /// The node reads the state after this many ticks without a notice. The reads come from its cache.
 const TICKS_MAX: u32 = 10;
-/// How long a node may take to renew its offer for another one.
-const OFFER_TIME_MAX: Duration = Duration::from_secs(3);
-/// How long a report waits for the state.
-const REPORT_TIME_MAX: Duration = Duration::from_millis(600);
-/// A report uses an older state until a read has taken this long.
-const READ_TIME_MAX: Duration = Duration::from_secs(10);
-/// The age at which a survey of the machine is repeated.
-const SURVEY_AGE_MAX: Duration = Duration::from_secs(10);
-/// How long a survey may take.
-const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
 /// A daemon that stops waits this long for the other owners to say that they stop too.
 const CLOSE_NEWS: Duration = Duration::from_millis(1500);
 /// How long a daemon that stops waits for its services.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(120);
-
-/// How far this node has got with a resource group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
-    /// The node is taking or leaving the group, and gives no service leases.
-    Passing,
-    Held,
-    /// The supervisor expects a restart of the daemon.
-    Warned,
-    /// Nothing runs any more. The node still has to say so, and to release the lock.
-    Cleared,
-}
-
-/// A question to another node.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Question {
-    /// Send an [`crate::Excerpt`] of a service's log.
-    Log(Name, Part),
-    /// Send a [`Survey`] of these services, if this node could run units.
-    Survey(Vec<Spec>),
-    /// Send the [`crate::Findings`] about these services, which a change would bring.
-    Rehearse(Vec<Service>),
-    /// Bring the findings about these services in the offer up to date.
-    RehearseAgain(Vec<Name>),
-    /// Send [`Machine::unfenceable`] for these units, under the same condition.
-    Unfenceable(Vec<String>),
-    /// Send [`Machine::probe`] for these addresses, if this node could have them.
-    Probe(Vec<Address>),
-    /// Send [`Machine::outsider`] for a service that this node holds.
-    Outsider(Name),
-    /// Send [`Services::own_instances`] for these units.
-    StrayInstances(Vec<UnitDirs>),
-}
-
-/// The daemon's plans.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plans {
-    pub has_resumed: bool,
-    pub restarts: bool,
-    pub closes: bool,
-}
-
-/// The services on one node.
-pub struct Services {
-    pub(crate) node: Arc<Node>,
-    pub(crate) machine: Arc<dyn Machine>,
-    /// The timing with which the cluster was created.
-    initial_timing: Timing,
-    pub(crate) calls: Arc<Calls>,
-    /// The memory that the sessions of all stores share.
-    pub(crate) session_bytes: AtomicUsize,
-    /// See [`Means::listen_addresses`].
-    listen_addresses: Mutex<Vec<(ListenAddress, Option<String>)>>,
-    /// The newest state that this node has read.
-    pub(crate) world: watch::Sender<Option<Arc<World>>>,
-    pub(crate) groups: watch::Sender<BTreeMap<Name, Stage>>,
-    pub(crate) plans: watch::Sender<Plans>,
-    /// A restart of the daemon holds this exclusively. Tasks share it while they take or release a
-    /// lock.
-    pub(crate) restart_lock: Arc<RwLock<()>>,
-    /// Held by the command that changes the catalog.
-    pub(crate) editing: Arc<tokio::sync::Mutex<()>>,
-    /// Orders the reads, so that `world` never goes back.
-    reading: Arc<tokio::sync::Mutex<()>>,
-    /// The start of the first read since the last successful one, and the last error.
-    unread: Mutex<Option<(Instant, String)>>,
-    /// The offer that is durable, with its file system and the last revert of that.
-    offered: tokio::sync::Mutex<Option<(cluster::FsId, Revert, Offer)>>,
-    /// The newest survey, with its time.
-    survey: Mutex<(Survey, Instant)>,
-    pub(crate) safety: Safety,
-    pub(crate) rehearsals: Mutex<BTreeMap<Name, Series>>,
-    pub(crate) late_hooks: Mutex<BTreeMap<Name, LateHook>>,
-    has_agent: AtomicBool,
-    pub(crate) wake: Notify,
-}
 
 /// The supervisors expect a restart of the daemon until this is dropped.
 pub struct Restarting {
@@ -153,126 +54,7 @@ impl Drop for Restarting {
     }
 }
 
-pub(crate) fn is_recovered(view: &View) -> bool {
-    view.member && view.recovered == Layer::Fs
-}
-
 impl Services {
-    /// Begins to answer other nodes. Call [`Services::resume`] next.
-    pub fn new(node: Arc<Node>, machine: Arc<dyn Machine>, timing: Timing) -> Arc<Services> {
-        let services = Arc::new(Services {
-            calls: Calls::new(node.clone()),
-            session_bytes: AtomicUsize::new(0),
-            listen_addresses: Mutex::default(),
-            node,
-            machine,
-            initial_timing: timing,
-            world: watch::Sender::new(None),
-            groups: watch::Sender::new(BTreeMap::new()),
-            plans: watch::Sender::new(Plans::default()),
-            restart_lock: Arc::default(),
-            editing: Arc::default(),
-            reading: Arc::default(),
-            unread: Mutex::default(),
-            offered: tokio::sync::Mutex::default(),
-            survey: Mutex::default(),
-            safety: Safety::default(),
-            rehearsals: Mutex::default(),
-            late_hooks: Mutex::default(),
-            has_agent: AtomicBool::new(false),
-            wake: Notify::new(),
-        });
-        services.listen();
-        services
-    }
-
-    /// The timings in force now.
-    pub(crate) fn timeouts(&self) -> cluster::config::Timeouts {
-        self.node.config().timeouts(self.initial_timing)
-    }
-
-    fn listen(self: &Arc<Self>) {
-        let weak = Arc::downgrade(self);
-        self.node.locks().0.on_lost(Box::new(move |objects| {
-            let Some(this) = weak.upgrade() else {
-                return false;
-            };
-            if objects.contains(&lock::GROUPS) {
-                this.strike_all();
-            }
-            true
-        }));
-
-        let weak = Arc::downgrade(self);
-        self.node.notices().on_notice(Box::new(move |object| {
-            let this = weak.upgrade()?;
-            Some(Box::pin(async move {
-                match object {
-                    CHANGED => this.wake.notify_one(),
-                    OFFER => this.renew_offer().await,
-                    GUARD => this.renew_guards().await,
-                    _ => {}
-                }
-            }))
-        }));
-
-        let weak = Arc::downgrade(self);
-        self.node.answer_for_services(Arc::new(move |question| {
-            let this = weak.upgrade();
-            Box::pin(async move {
-                let this = this?;
-                match serde_json::from_value(question).ok()? {
-                    Question::Log(name, part) => {
-                        serde_json::to_value(this.machine.log(&name, part).await).ok()
-                    }
-                    Question::Survey(specs) if this.machine.means().allows(ROOT) => {
-                        serde_json::to_value(this.machine.survey(specs, Default::default()).await)
-                            .ok()
-                    }
-                    Question::Unfenceable(units) if this.machine.means().allows(ROOT) => {
-                        serde_json::to_value(this.machine.unfenceable(units).await).ok()
-                    }
-                    Question::Probe(addresses) if this.machine.means().allows(ROOT) => {
-                        serde_json::to_value(this.machine.probe(addresses).await).ok()
-                    }
-                    Question::Outsider(name) => {
-                        let world = this.world.borrow().clone()?;
-                        let service = world
-                            .catalog
-                            .get(&name)
-                            .filter(|own| this.groups.borrow().contains_key(&own.group))?;
-                        let dirs = world.dirs_on(&this.machine.means(), service);
-                        this.machine
-                            .outsider(service.spec.unit.clone(), dirs)
-                            .await
-                            .map(Into::into)
-                    }
-                    Question::StrayInstances(units) => {
-                        serde_json::to_value(this.own_instances(&units).await).ok()
-                    }
-                    Question::Rehearse(drafts) => {
-                        serde_json::to_value(this.rehearse_drafts(&drafts).await).ok()
-                    }
-                    Question::RehearseAgain(names) if this.has_agent.load(Ordering::Relaxed) => {
-                        this.rehearse_again(&names).await;
-                        Some(true.into())
-                    }
-                    Question::Survey(_)
-                    | Question::Unfenceable(_)
-                    | Question::Probe(_)
-                    | Question::RehearseAgain(_) => None,
-                }
-            })
-        }));
-    }
-
-    fn strike_all(&self) {
-        let groups: Vec<Name> = self.groups.borrow().keys().cloned().collect();
-        for group in &groups {
-            self.machine.strike(group);
-        }
-    }
-
     /// Continues the resource groups whose locks this daemon has inherited, and kills the programs
     /// of all others. Serve no mount before this has returned. `has_locks`: see
     /// [`crate::has_resource_groups`].
@@ -343,38 +125,6 @@ impl Services {
         self.wake.notify_one();
     }
 
-    /// Asks a node. `None` if it gives no answer.
-    pub(crate) async fn ask<T: serde::de::DeserializeOwned>(
-        &self,
-        node: cluster::NodeId,
-        question: &Question,
-    ) -> Option<T> {
-        serde_json::from_value(
-            self.node
-                .ask_services(node, serde_json::to_value(question).ok()?)
-                .await?,
-        )
-        .ok()
-    }
-
-    /// The means of this machine, with the newest survey.
-    pub(crate) fn means(&self) -> Means {
-        let findings = self.findings();
-        let late_hooks = self.late_hooks();
-        Means {
-            survey: self.survey.lock().0.clone(),
-            listen_addresses: self.listen_addresses.lock().clone(),
-            findings,
-            late_hooks,
-            ..self.machine.means()
-        }
-    }
-
-    /// The result of this machine's trial of CRIU.
-    pub(crate) fn criu(&self) -> Option<Trial> {
-        self.survey.lock().0.criu.clone()
-    }
-
     /// The addresses at which this node should listen.
     pub fn listen_addresses(&self) -> Vec<ListenAddress> {
         self.listen_addresses
@@ -389,188 +139,9 @@ impl Services {
             return;
         };
         let listen_addresses = world.catalog.listen_addresses(&self.machine.means());
-        let errors = self.machine.listen(&listen_addresses, self);
+        let server: Weak<dyn ClientServer> = Arc::<Services>::downgrade(self);
+        let errors = self.machine.listen(&listen_addresses, &server);
         *self.listen_addresses.lock() = listen_addresses.into_iter().zip(errors).collect();
-    }
-
-    /// Lets this node look at its machine again now.
-    pub(crate) fn survey_soon(&self) {
-        self.survey.lock().1 = Instant(0);
-        self.wake.notify_one();
-    }
-
-    /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
-    async fn renew_survey(&self, age_max: Duration) {
-        let now = self.node.cluster().now();
-        let (old, taken) = self.survey.lock().clone();
-        let Some(world) = self.world.borrow().clone() else {
-            return;
-        };
-
-        let libraries = world
-            .catalog
-            .services
-            .iter()
-            .flat_map(|service| world.libraries(service))
-            .map(|(path, _)| path.clone());
-
-        // A trial of CRIU and a look at any file need consent.
-        let is_trusted = self.machine.means().allows(ROOT);
-        let libraries = BTreeSet::from_iter(libraries.filter(|_| is_trusted));
-        let is_complete = old.criu != Some(Trial::Running)
-            && libraries
-                .iter()
-                .all(|path| old.libraries.contains_key(path));
-        if world.catalog.edition == old.edition && now.since(taken) < age_max && is_complete {
-            return;
-        }
-
-        let specs = world
-            .catalog
-            .services
-            .iter()
-            .map(|service| service.spec.clone());
-        let specs = specs
-            .map(|spec| {
-                if is_trusted {
-                    spec
-                } else {
-                    Spec {
-                        keep: None,
-                        hold: false,
-                        troupe: None,
-                        ..spec
-                    }
-                }
-            })
-            .collect();
-
-        let known = old.stray_instances.unwrap_or_default();
-        let (found, instances, writers) = tokio::join!(
-            timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)),
-            Box::pin(self.survey_instances(&world, &known, SURVEY_TIME_MAX)),
-            Box::pin(timeout(SURVEY_TIME_MAX, self.survey_writers(&world))),
-        );
-        let mut last = self.survey.lock();
-        *last = (
-            Survey {
-                edition: world.catalog.edition,
-                stray_instances: Some(instances),
-                outside_writers: writers.unwrap_or(old.outside_writers),
-                ..found.unwrap_or_else(|_| last.0.clone())
-            },
-            now,
-        );
-    }
-
-    pub(crate) fn set_stage(&self, group: &Name, stage: Stage) {
-        self.groups
-            .send_if_modified(|groups| groups.insert(group.clone(), stage) != Some(stage));
-    }
-
-    /// Reads the state.
-    pub(crate) async fn refresh(&self) -> Outcome<Arc<World>> {
-        let _one = self.reading.lock().await;
-        self.read().await
-    }
-
-    async fn read(&self) -> Outcome<Arc<World>> {
-        let now = self.node.cluster().now();
-        let since = self
-            .unread
-            .lock()
-            .get_or_insert_with(|| {
-                (
-                    now,
-                    format!("file system {} does not answer", store::FS_NAME),
-                )
-            })
-            .0;
-
-        let world = Box::pin(World::load(&self.node)).await.map(Arc::new);
-        *self.unread.lock() = world
-            .as_ref()
-            .err()
-            .map(|error| (since, error.message.clone()));
-        self.calls.route(world.clone()?.routes());
-        self.world.send_replace(Some(world.clone()?));
-        self.save_descriptions(&world.clone()?);
-        world
-    }
-
-    /// Lets all nodes read the state again.
-    pub(crate) fn announce(&self) {
-        let notices = self.node.notices();
-        self.node.spawn(async move { notices.tell(CHANGED).await });
-        self.wake.notify_one();
-    }
-
-    /// Returns when the offers of all nodes are up to date.
-    pub(crate) async fn gather_offers(&self) {
-        let notices = self.node.notices();
-        tokio::join!(notices.tell(OFFER), self.renew_offer());
-    }
-
-    pub(crate) async fn renew_offer(&self) {
-        if self.has_agent.load(Ordering::Relaxed) {
-            self.renew_survey(Duration::ZERO).await;
-            let _ = timeout(OFFER_TIME_MAX, self.offer()).await;
-        }
-    }
-
-    /// Returns when all nodes guard the units of the newest catalog, and no others.
-    pub(crate) async fn gather_guards(&self) {
-        let notices = self.node.notices();
-        tokio::join!(notices.tell(GUARD), self.renew_guards());
-    }
-
-    async fn renew_guards(&self) {
-        let renewed = async { self.refresh().await.ok().and_then(|_| self.guard()) };
-        if self.has_agent.load(Ordering::Relaxed)
-            && let Ok(Some(guarded)) = timeout(OFFER_TIME_MAX, renewed).await
-        {
-            let _ = timeout(OFFER_TIME_MAX, guarded).await;
-        }
-    }
-
-    /// See [`Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
-    fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
-        let world = self.world.borrow();
-        // A state from before the file system says nothing about its catalog.
-        let current = world
-            .as_ref()
-            .filter(|world| store::exists(&world.config) == store::exists(&self.node.config()));
-        current.map(|world| {
-            self.machine
-                .guard(world.guarded(self.node.cluster().local()))
-        })
-    }
-
-    /// Writes this node's offer if it has changed. Returns whether it has.
-    pub(crate) async fn offer(&self) -> Outcome<bool> {
-        let mut offered = self.offered.lock().await;
-        let store = Store::open(&self.node).await?;
-        let (fs, _) = self.node.filesystem(store::FS_NAME).await?;
-        let revert = self.node.config().last_revert(fs);
-        let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
-        let offer = Offer {
-            life,
-            means: self.means(),
-            is_closing: self.plans.borrow().closes,
-        };
-
-        let current = Some((fs, revert, offer.clone()));
-        if *offered == current {
-            return Ok(false);
-        }
-
-        *offered = None;
-        store
-            .put(&Offer::key(self.node.cluster().local()), &offer, &|| true)
-            .await?;
-        *offered = current;
-        self.announce();
-        Ok(true)
     }
 
     /// Follows the state, and takes resource groups. Never returns.
@@ -692,23 +263,9 @@ impl Services {
             return Overview::without_catalog(&self.node.config());
         }
 
-        let fresh = async {
-            let one = self.reading.clone().lock_owned().await;
-            let this = self.clone();
-            // The read continues without this caller, and serves the next one.
-            self.node
-                .spawn(async move { drop((this.read().await, one)) });
-            drop(self.reading.lock().await);
-        };
-        let _ = timeout(REPORT_TIME_MAX, fresh).await;
-
-        if let Some((_, why)) = self
-            .unread
-            .lock()
-            .as_ref()
-            .filter(|(since, _)| self.node.cluster().waited_since(*since) >= READ_TIME_MAX)
-        {
-            return Overview::unknown(why);
+        self.refresh_briefly().await;
+        if let Some(why) = self.why_unreadable() {
+            return Overview::unknown(&why);
         }
 
         let world = self.world.borrow().clone();
@@ -821,6 +378,21 @@ impl Services {
             }
 
             sleep(TICK / 5).await;
+        }
+    }
+}
+
+impl ClientServer for Services {
+    fn serve_client<'a>(
+        &'a self,
+        listen_address: &'a ListenAddress,
+        connection: Connection<'a>,
+        pause: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Ending> {
+        let stream = (connection.reader, connection.writer);
+        match listen_address.kind {
+            Kind::Troupe => Box::pin(self.serve_troupe(listen_address, stream, pause)),
+            _ => Box::pin(self.serve_store(listen_address, connection.session, stream, pause)),
         }
     }
 }

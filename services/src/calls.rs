@@ -18,8 +18,8 @@ mod post;
 
 pub(crate) use memory::{Memory, Recall, Ticket};
 
-use crate::Name;
-use crate::groups::catalog::{Edition, Term};
+use crate::catalog::{Edition, Term};
+use crate::name::Name;
 use bytes::Bytes;
 use cluster::NodeId;
 use memory::Caller;
@@ -176,7 +176,7 @@ impl Calls {
     fn caller(&self) -> Caller {
         *self.caller.get_or_init(|| Caller {
             node: self.node.cluster().local(),
-            life: crate::groups::lock::life(&self.node).unwrap_or_default(),
+            life: crate::lock::life(&self.node).unwrap_or_default(),
             began: self.node.wall_clock(),
         })
     }

@@ -1,9 +1,8 @@
 //! The file of `pulsar apply`: a section `[service.NAME]`, `[kv.NAME]` or `[troupe.NAME]` for each,
 //! with the options of its `add` as the keys.
 
-use crate::groups::catalog::SERVICES_MAX;
-use crate::spec::{Fence, Kind, Spec, StoreSpec, TroupeSpec};
-use crate::{Name, spec};
+use crate::name::Name;
+use crate::spec::{self, Fence, Kind, SERVICES_MAX, Spec, StoreSpec, TroupeSpec};
 use reports::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -5,58 +5,69 @@
 //! lock for it. A *supervisor* is the owner's process that runs the group's programs. It runs them
 //! only while it has a *service lease*, which the owner's daemon renews.
 //!
-//! Each product has a folder with its command, its report and its shell:
+//! Each module imports only from the rows below its own, and `tidy` checks that. A method that a
+//! module adds to [`Services`] or to `World` belongs to that module's row.
 //!
-//! - [`groups`] gives each group one owner. All other products stand on it.
-//! - [`programs`] runs commands, units and addresses under a supervisor.
-//! - [`checkpoints`] lets a program continue on another node.
-//! - `kv` runs the stores of `pulsar kv`. The crate `kv` has their hash table.
-//! - [`troupes`] runs replicas of a program, and lets them vote.
+//! | layer | job |
+//! |---|---|
+//! | `shell` | the real [`Machine`]: it joins the shells of the products |
+//! | `agent` | follows the state, takes the groups that fall to this node, and ends them |
+//! | `admin`, `shared` | passes each command on; keeps values of the layers above |
+//! | `report`, `owner` | collects the products' reports; runs one term of a group under its lock |
+//! | `kv`, `troupes` | the stores of `pulsar kv`; replicas of a program that vote |
+//! | `checkpoints` | lets a program continue on another node |
+//! | `programs` | runs commands, units and addresses under a supervisor |
+//! | `changes`, `builtin` | changes the catalog for a command; runs a group within the daemon |
+//! | `base` | [`Services`] reads the state, and publishes what this node's machine can run |
+//! | `world` | that state, and what follows from it: who may run a group, and who should |
+//! | `machine`, `handover` | the trait [`Machine`]; keeps two owners of a group apart in time |
+//! | `calls`, `journal` | carries a client's requests to the owner; the log of a group |
+//! | `store`, `lock`, `messages` | the two file systems; the locks; what helper processes say |
+//! | `catalog` | all that the administrator wants |
+//! | `language` | reads and writes the file of `pulsar apply` |
+//! | `spec` | describes one service |
+//! | `name`, `reason` | names a service; explains its state |
+//! | `unknown`, `http` | keeps the keys of later versions; reads requests of HTTP |
 //!
-//! The products share the files beside these folders:
-//!
-//! - [`spec`] describes a service, and [`language`] reads the file of `pulsar apply`. [`admin`] and
-//!   `report` pass each command and each report on to its product.
-//! - `kind` tells the groups of the products apart, and a [`Reason`] explains the state of each.
-//!   `unknown` keeps the keys of later versions.
-//! - [`Services`] runs all products on a node, and keeps their state in two file systems (`store`,
-//!   `journal`, `safety`). It reaches the supervisors through a [`Machine`]. The daemon has the
-//!   real one ([`shell`]), and the simulator its own.
-//! - Clients connect to the `listen_addresses` of any node, and `calls` carries their requests to
-//!   the owner.
+//! The *products* are `programs`, `checkpoints`, `kv` and `troupes`. Each has a folder with its
+//! commands, its report and its shell. The crate `kv` has the hash table of the stores.
 
 pub mod admin;
 mod agent;
+mod base;
+mod builtin;
 mod calls;
-pub mod checkpoints;
-mod consent;
-pub mod groups;
+mod catalog;
+mod changes;
+mod checkpoints;
+pub mod handover;
 pub mod http;
 mod journal;
-mod kind;
 mod kv;
 pub mod language;
-mod listen_addresses;
+mod lock;
 mod machine;
 pub mod messages;
 mod name;
+mod owner;
 pub mod programs;
 mod reason;
 mod report;
-mod safety;
 mod shared;
 pub mod shell;
 pub mod spec;
 mod store;
 pub mod troupes;
 mod unknown;
+mod world;
 
-pub use agent::{Restarting, Services};
-pub use groups::lock::has_resource_groups;
-pub use listen_addresses::ListenAddress;
+pub use agent::Restarting;
+pub use base::Services;
+pub use catalog::listen_address::ListenAddress;
+pub use lock::has_resource_groups;
 pub use machine::{
-    Excerpt, Findings, Guarded, Holes, Link, Machine, Means, Part, Rehearsal, StrayInstance,
-    Survey, Trial, UnitFault,
+    ClientServer, Connection, Excerpt, Findings, Guarded, Holes, Link, Machine, Means, Part,
+    Rehearsal, StrayInstance, Survey, Trial, UnitFault,
 };
 pub use name::Name;
 pub use reason::Reason;

@@ -1,17 +1,20 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
-use crate::checkpoints::shim::Pipe;
-use crate::groups::catalog::Service;
+use crate::catalog::Service;
+use crate::catalog::listen_address::ListenAddress;
+use crate::messages::shim::Pipe;
 use crate::messages::{Directive, Edition, Mount, Report};
+use crate::name::Name;
 use crate::spec::{Address, Fence, ROOT, Spec};
-use crate::{ListenAddress, Name, Services};
 use cluster::{BoxFuture, NodeId};
 use core::net::IpAddr;
 use kv::script::{Input, Interpreter, Output};
+use kv::{Ending, Session};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::Weak;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 /// The users, mounts and other resources that a machine offers to services.
@@ -227,6 +230,27 @@ impl Interpreter for NoScripts {
     }
 }
 
+/// The connection of a client of a store or a troupe.
+pub struct Connection<'a> {
+    /// Carries the client's requests.
+    pub reader: &'a mut (dyn AsyncRead + Send + Unpin),
+    /// Carries the replies.
+    pub writer: &'a mut (dyn AsyncWrite + Send + Unpin),
+    /// The state of a store's client, which outlives a restart of the daemon.
+    pub session: &'a mut Session,
+}
+
+/// Serves the clients that a machine accepts.
+pub trait ClientServer: Send + Sync {
+    /// Serves a client, until its connection must end or `pause` has returned.
+    fn serve_client<'a>(
+        &'a self,
+        listen_address: &'a ListenAddress,
+        connection: Connection<'a>,
+        pause: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Ending>;
+}
+
 /// The machine of a node.
 pub trait Machine: Send + Sync {
     /// Its means at this moment, without a survey.
@@ -300,7 +324,7 @@ pub trait Machine: Send + Sync {
     fn listen(
         &self,
         listen_addresses: &[ListenAddress],
-        _services: &Arc<Services>,
+        _server: &Weak<dyn ClientServer>,
     ) -> Vec<Option<String>> {
         vec![None; listen_addresses.len()]
     }
@@ -350,4 +374,24 @@ pub trait Machine: Send + Sync {
 
     /// Reads a service's output on this machine.
     fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt>;
+}
+
+/// The first words of the line with which a supervisor marks each start in a service's log. Old
+/// logs have them, so they never change.
+pub(crate) fn start_note(name: &Name) -> String {
+    format!("starting {name} on ")
+}
+
+impl Excerpt {
+    /// The lines from the last start that has said anything. Earlier ones may stem from another
+    /// description.
+    pub(crate) fn since_start(mut self, name: &Name) -> Vec<String> {
+        let mark = format!(" pulsar: {}", start_note(name));
+        self.lines.split_off(
+            self.lines
+                .windows(2)
+                .rposition(|pair| pair[0].contains(&mark))
+                .unwrap_or(0),
+        )
+    }
 }

@@ -1,12 +1,12 @@
 //! The part of `pulsar status` that concerns services, as a pure function of their state. The
 //! `report` of each product adds its own figures and problems.
 
-use crate::groups::catalog::Service;
-use crate::groups::world::{World, early_standby};
-use crate::kind::GroupKind;
-use crate::programs::fence::UNFENCED;
+use crate::catalog::Service;
+use crate::catalog::kind::GroupKind;
 use crate::spec::Fence;
+use crate::spec::fence::UNFENCED;
 use crate::store::FS_NAME;
+use crate::world::{World, early_standby};
 use reports::status::{Problem, ProblemCode, ServiceState, ServiceStatus, Status, node_name};
 
 /// The services of a cluster, and their problems.
@@ -148,11 +148,12 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::groups::catalog::Term;
-    use crate::groups::place::tests::world;
-    use crate::groups::world::Record;
+    use crate::catalog::Term;
+    use crate::machine::{Trial, UnitFault};
     use crate::messages::Condition;
-    use crate::{Name, Trial, UnitFault};
+    use crate::name::Name;
+    use crate::world::Record;
+    use crate::world::place::tests::world;
     use cluster::{Incarnation, NodeId};
 
     #[test]

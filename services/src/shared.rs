@@ -1,10 +1,10 @@
 //! Keeps values of the layers above beside the catalog, where only root can read them and no
 //! replication carries them away.
 
-use crate::admin::Answers;
-use crate::groups::lock::Lock;
+use crate::base::answers::Answers;
+use crate::base::{Services, safety};
+use crate::lock::Lock;
 use crate::store::{self, Store};
-use crate::{Services, safety};
 use failure::{Failure, Outcome};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,15 +1,19 @@
 //! One service as the administrator describes it, and the checks that need nothing else.
 
 mod care;
+pub(crate) mod fence;
 mod listeners;
+mod stores;
+pub(crate) mod troupes;
 
-pub use crate::kv::spec::StoreSpec;
-pub use crate::troupes::spec::TroupeSpec;
 pub use care::Care;
 pub use listeners::{listen, password};
 pub use reports::status::ServiceKind as Kind;
+pub use stores::StoreSpec;
+pub use troupes::TroupeSpec;
 
-use crate::{Name, Unknown};
+use crate::name::Name;
+use crate::unknown::Unknown;
 use core::net::{IpAddr, SocketAddr};
 pub use kv::PasswordHash;
 use serde::{Deserialize, Serialize};
@@ -36,6 +40,8 @@ pub(crate) const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The limit of a whole description, as JSON.
 pub const BYTES_MAX: usize = 16 << 10;
 const ADDRESSES_MAX: usize = 32;
+/// The number of services in a cluster. Each partition and each member counts as one.
+pub(crate) const SERVICES_MAX: usize = 128;
 
 /// An address that moves with its service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -9,7 +9,7 @@
 //! - A value has one writer at a time.
 //! - A write never touches the file with the newest durable value.
 
-use crate::groups::catalog::Service;
+use crate::catalog::Service;
 use cluster::FsId;
 use cluster::config::Config;
 use failure::{Context, Failure, Outcome};

@@ -4,7 +4,7 @@
 //! The journal has one whole checkpoint, and the changes of each later one. Another whole one
 //! replaces it at twice that size.
 //!
-//! A [`shim`] runs the program, and its `checkpointer` in the daemon stores what the shim sends.
+//! A *shim* runs the program, and its `checkpointer` in the daemon stores what the shim sends.
 //! `shell` is the process of a shim.
 //!
 //! Invariants:
@@ -14,22 +14,20 @@
 //! - A shim hears of it if its directory may be far ahead of its checkpoint because of a revert.
 
 pub(crate) mod checkpointer;
-pub(crate) mod command;
-pub(crate) mod report;
+mod report;
 pub(crate) mod shell;
-pub mod shim;
 
-use crate::groups::reverts::may_have_lost_checkpoints;
 use crate::journal::{Files, Journal, JournalSegment, Reader};
+use crate::messages::figures::Phase;
+use crate::messages::shim::{Commit, FromShim, OUTDATED_MARK, Opening, Part, Pipe, Stage, ToShim};
 use crate::reason::Reason;
 use crate::store::Store;
+use crate::world::reverts::may_have_lost_checkpoints;
 use bytes::Bytes;
 use checkpointer::Checkpointer;
 use cluster::{Config, Epoch};
 use failure::{Context, Outcome};
-use report::Phase;
 use reports::events::Kind;
-use shim::{Commit, FromShim, OUTDATED_MARK, Opening, Part, Pipe, Stage, ToShim};
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;

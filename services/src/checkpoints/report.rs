@@ -1,71 +1,12 @@
-//! The state of a shim, and the problems of its checkpoints.
+//! The problems of a service's checkpoints.
 
-use crate::groups::catalog::{Edition, Service};
-use crate::groups::world::World;
+use crate::catalog::Service;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
+use crate::world::World;
 use reports::status::{Problem, ProblemCode, ServiceStatus};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-
-/// The phase of a shim.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Phase {
-    /// It has not tried a checkpoint of its program yet.
-    #[default]
-    Unknown,
-    /// It returns to a checkpoint.
-    Restoring,
-    /// Its program runs.
-    Running,
-    /// Its program has exited with code 0.
-    Done,
-    /// Its journal is of no use, for this reason.
-    Stuck(Reason),
-}
-
-/// The state of a shim.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Inside {
-    /// Identifies the run that the shim belongs to.
-    pub born: Edition,
-    /// The shim's present activity.
-    pub phase: Phase,
-    /// Why its last checkpoint has failed.
-    pub trouble: Option<String>,
-    /// The time of the last durable checkpoint of this shim, in seconds since 1970.
-    pub checkpoint_at: Option<u64>,
-    /// The fingerprints of the libraries that this checkpoint needs.
-    pub libraries: Option<BTreeMap<String, String>>,
-}
 
 impl World {
-    /// The libraries of a service's last checkpoint, with their fingerprints.
-    pub(crate) fn libraries(&self, service: &Service) -> impl Iterator<Item = (&String, &String)> {
-        self.records
-            .get(&service.group)
-            .and_then(|record| record.checkpoint(service)?.libraries.as_ref())
-            .into_iter()
-            .flatten()
-    }
-
-    /// Why a service's checkpoints fail.
-    pub(crate) fn trouble(&self, service: &Service) -> Option<&String> {
-        self.inside(service)?.trouble.as_ref()
-    }
-
-    /// The state of the program in a service's shim.
-    pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
-        self.live(&service.group)?
-            .progress
-            .members
-            .get(&service.name)?
-            .inside
-            .as_ref()
-    }
-
     pub(crate) fn checkpoint_problem(
         &self,
         service: &Service,

@@ -1,10 +1,12 @@
 //! `pulsar kv export`.
 
-use crate::admin::{Answers, find_as};
+use crate::base::Services;
+use crate::base::answers::Answers;
+use crate::catalog::find::find_as;
 use crate::journal::Files;
+use crate::name::Name;
 use crate::spec::Kind;
 use crate::store::Store;
-use crate::{Name, Services};
 use failure::{Context, Outcome};
 use reports::answer::Answer;
 

@@ -3,14 +3,15 @@
 
 mod command;
 mod owner;
-pub(crate) mod report;
+mod report;
 pub(crate) mod shell;
-pub(crate) mod spec;
 
 pub(crate) use owner::{load, own};
 
-use crate::groups::catalog::{Edition, Service};
-use crate::{ListenAddress, Name, Services};
+use crate::base::Services;
+use crate::catalog::listen_address::ListenAddress;
+use crate::catalog::{Edition, Service};
+use crate::name::Name;
 use kv::{Ending, Owners, Reply, Request, Session, Settings};
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -7,11 +7,11 @@
 //! - No answer leaves before its batch's record is durable.
 //! - Only a batch that has space in the journal changes the table.
 
-use super::report::Usage;
+use crate::builtin::{BuiltinTerm, Figures};
 use crate::calls::{Incoming, Memory, Recall, SPACE_AGAIN, Ticket};
-use crate::groups::builtin::{BuiltinTerm, Figures};
-use crate::groups::catalog::Service;
+use crate::catalog::Service;
 use crate::journal::{Files, Journal, JournalSegment, Reader, Writer};
+use crate::messages::figures::Usage;
 use crate::spec::StoreSpec;
 use crate::store::Store;
 use bytes::Bytes;

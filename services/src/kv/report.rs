@@ -1,37 +1,11 @@
 //! The figures and the problems of a store.
 
-use crate::groups::catalog::Service;
-use crate::groups::world::World;
+use crate::catalog::Service;
 use crate::messages::ServiceState;
-use crate::spec::StoreSpec;
+use crate::messages::figures::Usage;
+use crate::world::World;
 use reports::size::human;
 use reports::status::{PartitionStatus, Problem, ProblemCode, ServiceStatus, Severity, node_name};
-use serde::{Deserialize, Serialize};
-
-/// The figures of a partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Usage {
-    /// The number of its keys.
-    pub keys: u64,
-    /// Their memory.
-    pub bytes: u64,
-    /// Whether that has reached its limit.
-    pub is_full: bool,
-    /// Whether the pool has space for its log.
-    #[serde(rename = "has_room")]
-    pub has_space: bool,
-}
-
-impl Service {
-    /// The memory that the keys of a partition may take in its owner's daemon.
-    pub(crate) fn memory_bytes(&self) -> u64 {
-        self.spec
-            .store
-            .as_ref()
-            .map_or(0, StoreSpec::partition_bytes)
-    }
-}
 
 impl World {
     /// Finds an owner of a store whose partitions may take more memory than it has.
@@ -163,7 +137,7 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use crate::groups::place::tests::{run_on, world};
+    use crate::world::place::tests::{run_on, world};
     use cluster::NodeId;
     use reports::status::ProblemCode;
 

@@ -3,8 +3,8 @@
 //! Invariant: before it reads a script, the process loses its privileges, and the ability to open
 //! files and sockets or to fork.
 
-use crate::shell::OWN_PROGRAM;
-use crate::shell::wire::{frame, read_frame, receive_frame};
+use crate::programs::shell::launch::OWN_PROGRAM;
+use crate::programs::shell::wire::{frame, read_frame, receive_frame};
 use crate::spec::NOBODY;
 use cluster::BoxFuture;
 use kv::script::{Input, Interpreter, Output};

@@ -1,15 +1,17 @@
 //! The commands of `pulsar ha` that stop, start, reload and move a service, or hand it to the
 //! administrator.
 
-use crate::admin::{Answers, find};
-use crate::agent::Question;
-use crate::groups::catalog::{Move, Service};
-use crate::groups::edit::Change;
-use crate::groups::lack::Lack;
-use crate::groups::wait::{Pace, SLACK};
+use crate::base::Services;
+use crate::base::answers::{Answers, Pace};
+use crate::base::questions::Question;
+use crate::catalog::find::find;
+use crate::catalog::{Move, Service};
+use crate::changes::edit::Change;
+use crate::changes::wait::SLACK;
 use crate::messages::ServiceState;
+use crate::name::Name;
 use crate::reason::Reason;
-use crate::{Name, Services};
+use crate::world::lack::Lack;
 use cluster::NodeId;
 use failure::{Failure, Outcome};
 use node::admin::find_node;

@@ -1,10 +1,11 @@
 //! `pulsar ha logs`. Each node keeps the output of the programs that it has run, and sends it to
 //! the node that asks.
 
-use crate::admin::{Answers, find, note};
-use crate::agent::Question;
-use crate::{Excerpt, Name, Part, Services};
-use cluster::NodeId;
+use crate::base::Services;
+use crate::base::answers::{Answers, note};
+use crate::catalog::find::find;
+use crate::machine::Part;
+use crate::name::Name;
 use failure::{Failure, Outcome};
 use node::admin::find_node;
 use reports::answer::Answer;
@@ -15,32 +16,7 @@ use std::time::Duration;
 /// The pause between two requests for new lines.
 const FOLLOW: Duration = Duration::from_millis(300);
 
-/// The first words of the line with which a supervisor marks each start in a service's log. Old
-/// logs have them, so they never change.
-pub(super) fn start_note(name: &Name) -> String {
-    format!("starting {name} on ")
-}
-
-impl Excerpt {
-    /// The lines from the last start that has said anything. Earlier ones may stem from another
-    /// description.
-    pub(crate) fn since_start(mut self, name: &Name) -> Vec<String> {
-        let mark = format!(" pulsar: {}", start_note(name));
-        self.lines.split_off(
-            self.lines
-                .windows(2)
-                .rposition(|pair| pair[0].contains(&mark))
-                .unwrap_or(0),
-        )
-    }
-}
-
 impl Services {
-    /// Reads a service's log on a node. `None` if the node does not answer.
-    pub(crate) async fn excerpt(&self, node: NodeId, name: &Name, part: Part) -> Option<Excerpt> {
-        self.ask(node, &Question::Log(name.clone(), part)).await
-    }
-
     pub(crate) async fn logs(
         &self,
         name: &Name,

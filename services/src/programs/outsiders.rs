@@ -5,27 +5,9 @@
 //!
 //! Excludes: which processes count (`shell/writers`).
 
-use crate::groups::catalog::Service;
-use crate::groups::world::World;
-use crate::spec::Fence;
-use crate::{Name, Services};
+use crate::catalog::Service;
+use crate::world::World;
 use reports::status::{Problem, ProblemCode, node_name};
-use std::collections::BTreeMap;
-
-impl Services {
-    /// Computes [`crate::Survey::outside_writers`].
-    pub(crate) async fn survey_writers(&self, world: &World) -> BTreeMap<Name, String> {
-        let means = self.machine.means();
-        let mut dirs = BTreeMap::new();
-        for service in &world.catalog.services {
-            let paths = world.dirs_on(&means, service);
-            if !paths.is_empty() && service.spec.fence != Fence::Waived {
-                dirs.insert(service.name.clone(), paths);
-            }
-        }
-        self.machine.outside_writers(dirs).await
-    }
-}
 
 impl World {
     pub(crate) fn outside_writer(&self, service: &Service) -> Option<Problem> {

@@ -1,11 +1,11 @@
 //! The problems of the services of `pulsar ha`.
 
-use crate::StrayInstance;
-use crate::groups::catalog::Service;
-use crate::groups::world::World;
+use crate::catalog::Service;
+use crate::machine::StrayInstance;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use crate::spec::Fence;
+use crate::world::World;
 use reports::status::{Problem, ProblemCode, ServiceStatus, Severity, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it

@@ -9,12 +9,11 @@
 //! - In maintenance, nothing is checked, and nothing counts as a failure.
 //! - The failure of a follower restarts no program before it, unless the node is at fault.
 
-use crate::Name;
-use crate::checkpoints::report;
 use crate::messages::{
     Condition, Directive, Edition, Failures, Member, Orders, Progress, Report, RunPermission,
-    ServiceLease, ServiceState,
+    ServiceLease, ServiceState, figures, pause_after,
 };
+use crate::name::Name;
 use crate::reason::Reason;
 use crate::spec::{Address, TIME_MAX};
 use cluster::Instant;
@@ -31,17 +30,9 @@ const SETTLE: Duration = Duration::from_secs(1);
 const MEMORY: Duration = Duration::from_secs(600);
 /// A process that survives a kill for this long is stuck.
 pub const STUCK: Duration = Duration::from_secs(10);
-/// The longest pause after all nodes have failed. With the start itself, the attempts are less than
-/// a minute apart.
-const PAUSE_MAX: Duration = Duration::from_secs(50);
 /// How long a supervisor waits for a daemon. The cluster has given the resource group away long
 /// before.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// The pause before the next attempt, after this many in vain.
-pub(crate) fn pause_after(repeats: u32) -> Duration {
-    Duration::from_secs(2u64.saturating_pow(repeats)).min(PAUSE_MAX)
-}
 
 /// An event in the supervisor's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -547,8 +538,8 @@ impl Supervisor {
             let age = calm - run.began;
             let has_settled = age >= run.limit
                 || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
-            let is_done = run.member.phase == report::Phase::Done;
-            let is_restoring = run.member.phase == report::Phase::Restoring;
+            let is_done = run.member.phase == figures::Phase::Done;
+            let is_restoring = run.member.phase == figures::Phase::Restoring;
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
                     run.phase = Phase::Killing(now);

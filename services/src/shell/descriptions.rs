@@ -1,8 +1,7 @@
 //! Keeps the descriptions of all services in the node's state directory.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 fn first_line(text: &[u8]) -> Option<&[u8]> {
     text.split(|byte| *byte == b'\n').next()

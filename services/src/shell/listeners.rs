@@ -3,8 +3,8 @@
 //!
 //! Invariant: the clients take at most a third of the daemon's descriptors.
 
-use crate::spec::Kind;
-use crate::{ListenAddress, Services};
+use crate::catalog::listen_address::ListenAddress;
+use crate::machine::{ClientServer, Connection};
 use cluster::watch;
 use kv::{Ending, Session};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -212,7 +212,7 @@ impl Listeners {
     pub(super) fn listen(
         &self,
         listen_addresses: &[ListenAddress],
-        services: &Arc<Services>,
+        server: &Weak<dyn ClientServer>,
     ) -> Vec<Option<String>> {
         let mut open = self.open.lock();
         let mut inherited = std::mem::take(&mut *self.inherited.lock());
@@ -249,7 +249,7 @@ impl Listeners {
                 let second = listener.as_fd().try_clone_to_owned()?;
                 let task = accept(
                     Counted::new(&self.shared),
-                    Arc::downgrade(services),
+                    server.clone(),
                     listen_address.clone(),
                     listener,
                     clients,
@@ -306,7 +306,7 @@ fn clients_max() -> u64 {
 /// Accepts the clients at an address. Their connections end with this task.
 async fn accept(
     own: Counted,
-    services: Weak<Services>,
+    server: Weak<dyn ClientServer>,
     listen_address: ListenAddress,
     listener: TcpListener,
     inherited: Vec<(TcpStream, Session)>,
@@ -317,7 +317,7 @@ async fn accept(
     let serve = |(stream, session)| {
         serve(
             Counted::new(shared),
-            services.clone(),
+            server.clone(),
             listen_address.clone(),
             stream,
             session,
@@ -352,25 +352,25 @@ async fn accept(
 
 async fn serve(
     own: Counted,
-    services: Weak<Services>,
+    server: Weak<dyn ClientServer>,
     listen_address: ListenAddress,
     mut stream: TcpStream,
     mut session: Session,
 ) {
-    let Some(services) = services.upgrade() else {
+    let Some(server) = server.upgrade() else {
         return;
     };
     loop {
-        let ending = match listen_address.kind {
-            Kind::Troupe => {
-                Box::pin(services.serve_troupe(&listen_address, stream.split(), own.paused())).await
-            }
-            _ => {
-                services
-                    .serve_store(&listen_address, &mut session, stream.split(), own.paused())
-                    .await
-            }
+        let (mut reader, mut writer) = stream.split();
+        let connection = Connection {
+            reader: &mut reader,
+            writer: &mut writer,
+            session: &mut session,
         };
+        let pause = Box::pin(own.paused());
+        let ending = server
+            .serve_client(&listen_address, connection, pause)
+            .await;
         if !matches!(ending, Ending::Paused) {
             return;
         }

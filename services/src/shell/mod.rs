@@ -1,15 +1,16 @@
 //! The daemon's [`Linux`] machine. It joins the shells of all products.
 //!
-//! [`Listeners`] accepts the clients, `survey` looks at the machine, and `wire` carries messages to
-//! the helper processes.
+//! [`Listeners`] accepts the clients, `survey` looks at the machine, and `shim` passes a shim on to
+//! its product.
 
 mod descriptions;
 mod listeners;
+mod shim;
 mod survey;
-pub(crate) mod wire;
 
 pub use crate::programs::shell::cgroup::Cgroup;
 pub use crate::programs::shell::guard::{guards, remove_guard};
+pub use crate::programs::shell::setup::Site;
 pub use crate::programs::shell::systemctl::{
     ask_systemd, is_shutting_down, is_unanswered, run_question, systemctl,
 };
@@ -18,39 +19,36 @@ pub use crate::programs::shell::unit::{Properties, has_systemd};
 pub use crate::troupes::shell::call_from_member;
 pub use listeners::{Listeners, Paused};
 
-use crate::checkpoints::shim::Pipe;
-use crate::messages::Directive;
-use crate::programs::shell::guard::Guards;
-use crate::programs::shell::traces::Fences;
-use crate::programs::shell::{addresses, cgroup, launch, log, process, program, unit, writers};
-use crate::spec::{Address, ROOT, Spec};
-use crate::{
-    Excerpt, Findings, Guarded, Link, ListenAddress, Machine, Means, Name, Part, Rehearsal,
-    Services, Survey,
+use crate::catalog::listen_address::ListenAddress;
+use crate::machine::{
+    ClientServer, Excerpt, Findings, Guarded, Link, Machine, Means, Part, Rehearsal, Survey,
 };
+use crate::messages::Directive;
+use crate::messages::shim::Pipe;
+use crate::name::Name;
+use crate::programs::shell::guard::Guards;
+use crate::programs::shell::launch::{self, OWN_PROGRAM};
+use crate::programs::shell::setup::{SUPERVISOR, Setup};
+use crate::programs::shell::traces::Fences;
+use crate::programs::shell::{addresses, cgroup, log, process, program, unit, wire, writers};
+use crate::spec::{Address, ROOT, Spec};
 use cluster::{BoxFuture, Cluster};
 use linux::look::{is_shortage, patiently};
 use node::Node;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-/// The name of a supervisor's process. It must not contain "pulsard", or `pkill pulsard` would end
-/// the supervisors as well.
-pub(crate) const SUPERVISOR: &str = "pulsar-keeper";
-/// This path leads to the running program, even if an upgrade has replaced its file.
-pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How long a supervisor may take until it listens.
 const START_TIME_MAX: Duration = Duration::from_secs(20);
 /// The pause between two attempts to reach it.
@@ -63,7 +61,7 @@ pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
         [_, role, setup] if role == SUPERVISOR => process::main(setup),
         [_, role] if role == launch::NAME => launch::main(),
         [_, role] if role == launch::INSIDE => launch::inside(),
-        [_, role] if role == crate::checkpoints::shell::NAME => crate::checkpoints::shell::main(),
+        [_, role] if role == crate::programs::shell::shim::NAME => shim::main(),
         [_, role] if role == crate::kv::shell::NAME => crate::kv::shell::main(),
         _ => return None,
     };
@@ -78,53 +76,6 @@ pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
 const RESCAN_PAUSE: Duration = Duration::from_secs(1);
 /// How often a new daemon tries to reach a supervisor while it lacks descriptors.
 const CONNECT_TRIES_MAX: u32 = 10;
-
-/// Adds the failed step to an error.
-pub(crate) fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
-}
-
-/// Returns the output of a tool that has ended, or else the first line of its complaint.
-pub(crate) fn printed_by(tool: &str, output: std::process::Output) -> io::Result<Vec<u8>> {
-    let complaint = String::from_utf8_lossy(&output.stderr)
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .to_owned();
-    if output.status.success() {
-        Ok(output.stdout)
-    } else {
-        Err(io::Error::other(format!("{tool} says: {complaint}")))
-    }
-}
-
-/// A node's settings that concern its supervisors.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Site {
-    /// The node's name.
-    pub node: String,
-    /// The node's own address.
-    pub address: IpAddr,
-    /// The sockets of the supervisors.
-    #[serde(rename = "keepers")]
-    pub supervisors: Supervisors,
-    /// The directory for the output of the services.
-    pub logs: PathBuf,
-    /// Whether systemd runs the daemon. Each supervisor is then a unit too.
-    pub is_unit: bool,
-}
-
-/// The argument of a supervisor.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Setup {
-    #[serde(rename = "seat")]
-    pub group: Name,
-    pub site: Site,
-    /// The supervisor's own unit.
-    pub unit: Option<String>,
-    /// The daemon gives up soon after this time since the boot, and starts another supervisor.
-    pub(crate) start_by: cluster::Instant,
-}
 
 /// Lists the writable mounts, as in [`Means::mounts`]. The flag is [`Means::awaits_mounts`].
 pub type ListMounts = Box<dyn Fn() -> (Vec<(String, String)>, bool) + Send + Sync>;
@@ -363,9 +314,9 @@ impl Machine for Linux {
     fn listen(
         &self,
         listen_addresses: &[ListenAddress],
-        services: &Arc<Services>,
+        server: &Weak<dyn ClientServer>,
     ) -> Vec<Option<String>> {
-        self.listeners.listen(listen_addresses, services)
+        self.listeners.listen(listen_addresses, server)
     }
 
     fn interpreter(&self) -> Box<dyn kv::script::Interpreter> {

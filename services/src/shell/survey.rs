@@ -1,9 +1,9 @@
 //! Finds out whether this machine has the users and the units of the services.
 
 use crate::checkpoints::shell as shim;
+use crate::machine::{Survey, Trial, UnitFault};
 use crate::programs::shell::{systemctl, unit};
 use crate::spec::Spec;
-use crate::{Survey, Trial, UnitFault};
 use nix::unistd::User;
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@
 //! supervisor may run such a service.
 
 use super::{Kind, Mistake, Spec, TIME_MAX};
-use crate::Name;
+use crate::name::Name;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The part of a description that concerns clients.
 
 use super::{Mistake, Spec};
-use crate::Name;
+use crate::name::Name;
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use kv::PasswordHash;
 

@@ -1,15 +1,17 @@
 //! The commands of `pulsar troupe` that services do not have.
 
-use super::report::Roster;
 use super::{Call, PATIENCE, Refusal};
-use crate::admin::{Answers, find_as};
-use crate::groups::catalog::{Catalog, Edition, Service};
-use crate::groups::edit::Change;
-use crate::groups::world::World;
-use crate::kind::GroupKind;
+use crate::base::Services;
+use crate::base::answers::Answers;
+use crate::catalog::find::find_as;
+use crate::catalog::kind::GroupKind;
+use crate::catalog::{Catalog, Edition, Service};
+use crate::changes::edit::Change;
 use crate::messages::ServiceState;
+use crate::messages::figures::Roster;
+use crate::name::Name;
 use crate::spec::{Kind, Spec};
-use crate::{Name, Services};
+use crate::world::World;
 use failure::{Failure, Outcome};
 use reports::answer::Answer;
 use reports::status::MemberStanding;
@@ -36,12 +38,6 @@ fn set_command(catalog: &mut Catalog, name: &Name, command: &[String]) {
 }
 
 impl World {
-    /// Whether a troupe that is stuck may be trying a new program.
-    pub(crate) fn may_renew(&self, leader: &Service) -> bool {
-        self.roster(leader)
-            .is_some_and(|roster| roster.calls > 0 && roster.refused.is_none())
-    }
-
     /// Says why a troupe has refused the program that the catalog names.
     pub(crate) fn refusal(&self, leader: &Service) -> Option<String> {
         let (what, advice) = self.roster(leader)?.refusal(&leader.name, leader.edition)?;

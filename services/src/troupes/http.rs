@@ -1,8 +1,9 @@
 //! Serves the callers of a troupe over HTTP. Each `POST` is one call.
 
 use super::{Call, LINE_BYTES_MAX, PATIENCE, Refusal};
+use crate::base::Services;
+use crate::catalog::listen_address::ListenAddress;
 use crate::http::{self, Head, Response, refuse};
-use crate::{ListenAddress, Services};
 use bytes::{Buf, BytesMut};
 use kv::{Ending, PasswordHash};
 use std::time::Duration;

@@ -6,14 +6,15 @@
 
 use super::log::{Entry, Ids, Log};
 use super::member::{Act, Difference, Digest, Index, Nested, NestedAnswer, Order, Report, Trial};
-use super::report::Roster;
 use super::trial::Trials;
 use super::voter::{Image, Plan, ReplyVoter};
 use super::{Answer, Call, Refusal};
+use crate::builtin::{BuiltinTerm, Figures};
 use crate::calls::{Incoming, Memory, Recall};
-use crate::groups::builtin::{BuiltinTerm, Figures};
+use crate::catalog::IMAGE_SUFFIX;
+use crate::catalog::kind::GroupKind;
 use crate::journal::{Files, Journal, Reader};
-use crate::kind::GroupKind;
+use crate::messages::figures::Roster;
 use crate::spec::Spec;
 use crate::store::Store;
 use bytes::Bytes;
@@ -160,7 +161,7 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let inbox = home.services.calls.open(&home.service.name, home.term);
     let store = Store::wait_for(&home.services.node, &home.service).await?;
     let key = home.service.data_key();
-    let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
+    let image_key = format!("{key}{IMAGE_SUFFIX}");
     let log_files = Files::open(&store, &key).await?;
     let image_files = Files::open(&store, &image_key).await?;
 
@@ -524,7 +525,7 @@ impl<'a> Leader<'a> {
         &self,
         nested: &Nested,
         place: (Index, usize),
-        mut callers: Vec<crate::Name>,
+        mut callers: Vec<crate::name::Name>,
     ) -> NestedAnswer {
         let services = self.home.services;
         let own = &self.home.service;

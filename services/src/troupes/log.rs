@@ -5,7 +5,7 @@
 
 use super::Call;
 use super::member::{Digest, Expected, Index, LoggedCall, NestedAnswer};
-use crate::groups::catalog::Edition;
+use crate::catalog::Edition;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};

@@ -7,8 +7,8 @@
 //! - The member obeys no order that is older than one that it has seen.
 //! - A member outlives upgrades, so these messages never change, and new variants go to the end.
 
-use crate::Name;
-use crate::groups::catalog::{Edition, Term};
+use crate::catalog::{Edition, Term};
+use crate::name::Name;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;

@@ -8,27 +8,27 @@
 //!   member's next step, and [`member`] runs a program for the leader. `trial` says when a member
 //!   tries a replay.
 //! - `leader` runs the first two in its owner's daemon, and `http` serves the callers on each node.
-//! - `place` keeps the members apart, and `shell` is the shim of a member.
+//! - `shell` is the shim of a member.
 
 mod command;
 mod http;
 mod leader;
 mod log;
 pub mod member;
-mod place;
-pub(crate) mod report;
+mod report;
 pub(crate) mod shell;
-pub(crate) mod spec;
 mod trial;
 mod voter;
 
 pub(crate) use leader::lead;
 
+use crate::base::Services;
+use crate::catalog::Edition;
 use crate::checkpoints::checkpointer::Checkpointer;
-use crate::checkpoints::report::Phase;
-use crate::checkpoints::shim::{FromShim, ToShim};
-use crate::groups::catalog::Edition;
-use crate::{Name, Services, Trial};
+use crate::machine::Trial;
+use crate::messages::figures::Phase;
+use crate::messages::shim::{FromShim, ToShim};
+use crate::name::Name;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
@@ -36,8 +36,6 @@ use std::time::Duration;
 
 /// The size limit of a call, and of a reply.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
-/// Ends the key of a troupe's image, which begins with that of its log.
-pub(crate) const IMAGE_SUFFIX: &str = "@image";
 /// The size limit of an id.
 const ID_BYTES_MAX: usize = 256;
 /// How long a caller waits for a majority.

@@ -1,105 +1,18 @@
 //! The state and the problems of a troupe, as its leader reports them.
 
-use crate::Name;
-use crate::groups::catalog::{Edition, Service};
-use crate::groups::world::World;
-use crate::kind::GroupKind;
+use crate::catalog::Service;
+use crate::catalog::kind::GroupKind;
 use crate::messages::ServiceState;
+use crate::messages::figures::Roster;
 use crate::reason::Reason;
+use crate::spec::troupes::LOG_BYTES;
+use crate::world::World;
 use reports::size::human;
 use reports::status::{
     MemberStanding, MemberStatus, Problem, ProblemCode, ServiceStatus, Severity, node_name,
 };
-use serde::{Deserialize, Serialize};
-
-/// The report of a troupe's leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Roster {
-    /// The number of verdicts.
-    pub calls: u64,
-    /// The number of calls on which members have disagreed.
-    pub disagreements: u64,
-    /// Each member, with the number of calls that it has finished.
-    pub members: Vec<(MemberStanding, u64)>,
-    /// Whether enough of them are current.
-    pub has_majority: bool,
-    /// The version of the program, if all members that answer are current in it.
-    pub version: Option<Edition>,
-    /// The wanted version, if it has failed its trial, with the reason.
-    pub refused: Option<(Edition, String)>,
-    /// Whether the program of that version works, but disagrees with the log.
-    pub refused_differs: bool,
-    /// Why the rebuild of a member has failed. The text ends a sentence about its program.
-    pub failure: Option<String>,
-    /// Whether so many fail that no majority is left.
-    pub is_stuck: bool,
-    /// Whether members have disagreed often lately.
-    pub is_diverging: bool,
-    /// The size of the log.
-    pub log_bytes: u64,
-    /// The index of a call to which a trial has given another reply.
-    pub differs: Option<u64>,
-}
-
-impl Roster {
-    /// The state of a leader that serves calls.
-    pub(crate) fn state(&self) -> (ServiceState, Reason) {
-        match self {
-            Roster {
-                is_stuck: true,
-                failure: Some(why),
-                ..
-            } => (ServiceState::Stuck, Reason::NoMembers(why.clone())),
-            Roster {
-                has_majority: false,
-                ..
-            } => (ServiceState::Starting, Reason::NoMajority),
-            _ => (ServiceState::Running, Reason::None),
-        }
-    }
-
-    /// Says why a troupe has refused this edition of its program, and what helps.
-    pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<(String, String)> {
-        let (_, why) = self
-            .refused
-            .as_ref()
-            .filter(|(refused, _)| *refused == edition)?;
-        let advice = if self.refused_differs {
-            format!(
-                "'pulsar troupe restart {name} --accept-loss' with the new command takes it anyway"
-            )
-        } else {
-            format!("'pulsar troupe logs {name}' shows its output")
-        };
-        Some((
-            format!("troupe {name} keeps its old program, because the new one {why}"),
-            advice,
-        ))
-    }
-
-    /// The roster without the figures that change with each call.
-    pub(crate) fn health(&self) -> Roster {
-        let members = self
-            .members
-            .iter()
-            .map(|(standing, _)| (*standing, 0))
-            .collect();
-        Roster {
-            calls: 0,
-            disagreements: 0,
-            log_bytes: 0,
-            members,
-            ..self.clone()
-        }
-    }
-}
 
 impl World {
-    pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {
-        self.live(&leader.group)?.progress.roster.as_ref()
-    }
-
     /// The members of a troupe, each with the number of its calls.
     fn members<'a>(
         &'a self,
@@ -175,9 +88,7 @@ impl World {
                 Severity::Warning,
                 format!("and the troupe refuses calls from {} on", human(most)),
             ),
-            None if bytes >= super::spec::LOG_BYTES => {
-                (Severity::Warning, "and has no limit".into())
-            }
+            None if bytes >= LOG_BYTES => (Severity::Warning, "and has no limit".into()),
             _ => return None,
         };
         let what = format!("the log of troupe {name} takes {}, {state}", human(bytes));

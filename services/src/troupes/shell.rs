@@ -6,17 +6,15 @@
 
 use super::LINE_BYTES_MAX;
 use super::member::{Heard, Member, Nested, NestedAnswer, Program, Said};
-use crate::checkpoints::shell::criu::Criu;
+use crate::checkpoints::shell::criu::{self, Criu};
 use crate::checkpoints::shell::inspect::{Bounds, is_idle};
 use crate::checkpoints::shell::job::Job;
-use crate::checkpoints::shell::{
-    Address, Daemon, SCRATCH, TICK, criu, furnish, must_end, wait_for,
-};
-use crate::checkpoints::shim::{FromShim, ToShim};
+use crate::checkpoints::shell::{Daemon, SCRATCH, TICK, furnish, must_end, wait_for};
+use crate::messages::shim::{FromShim, ToShim};
 use crate::programs::shell::launch::{Plan, lend_stderr};
-use crate::programs::shell::log;
 use crate::programs::shell::program::describe;
-use crate::shell::wire;
+use crate::programs::shell::shim::Address;
+use crate::programs::shell::{log, wire};
 use bytes::Bytes;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

@@ -4,7 +4,7 @@
 //! trial shows the fault at once.
 
 use super::member::Index;
-use crate::groups::catalog::Edition;
+use crate::catalog::Edition;
 use std::time::Duration;
 use tokio::time::Instant;
 

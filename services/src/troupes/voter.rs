@@ -13,8 +13,8 @@
 
 use super::log::{Entry, Log, Version};
 use super::member::{Health, Index, LoggedCall, Nested, State};
-use super::report::Roster;
-use crate::groups::catalog::Edition;
+use crate::catalog::Edition;
+use crate::messages::figures::Roster;
 use bytes::Bytes;
 use reports::status::MemberStanding;
 use serde::{Deserialize, Serialize};

@@ -11,7 +11,7 @@ use cluster::shell::clock::Clock;
 use cluster::testing::Rng;
 use cluster::{BoxFuture, watch};
 use parking_lot::Mutex;
-use services::checkpoints::shim::{FromShim, Pipe, ToShim};
+use services::messages::shim::{FromShim, Pipe, ToShim};
 use services::messages::{Directive, Member, Report};
 use services::programs::supervisor::{Action, Input, Supervisor};
 use services::spec::Spec;

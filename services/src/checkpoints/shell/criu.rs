@@ -6,6 +6,7 @@
 use super::job::{Job, end_all, open_process, set_next_pid};
 use super::{SCRATCH, TICK, inputs, wait_for};
 use crate::programs::shell::launch::PATH;
+use crate::programs::shell::shim::PLAN;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::stat::Mode;
 use std::fs::{self, File};
@@ -35,7 +36,7 @@ fn knows(option: &str) -> bool {
     let help = find().and_then(|criu| {
         Command::new(criu)
             .arg("--help")
-            .env_remove(super::PLAN)
+            .env_remove(PLAN)
             .output()
             .ok()
     });
@@ -123,7 +124,7 @@ impl Criu {
                 .flatten(),
         );
         command
-            .env_remove(super::PLAN)
+            .env_remove(PLAN)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());

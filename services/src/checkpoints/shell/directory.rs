@@ -7,7 +7,7 @@
 //! - A restore can be repeated from any state that an interrupted one has left.
 //! - A restore removes nothing from another mount.
 
-use crate::shell::failed;
+use crate::programs::shell::errors::failed;
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};

@@ -1,21 +1,11 @@
-//! Holds the packets of a service's addresses in the kernel, with two rules of iptables and their
-//! queues.
-//!
-//! The supervisor sets the rules before it adds the addresses, and removes them afterwards. Without
-//! a shim, the kernel drops the packets. So no client gets a reset while its connection is between
-//! two programs.
+//! Holds the packets of a service's addresses in the kernel, in the queues of its [`Rules`].
 
-use crate::Name;
-use crate::programs::shell::launch::PATH;
-use crate::shell::{failed, printed_by};
+use crate::programs::shell::packet_rules::Rules;
 use nix::sys::socket::{
     self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sockopt,
 };
-use serde::{Deserialize, Serialize};
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::process::{Command, Stdio};
 
 /// The kinds of messages of the subsystem for queues.
 const PACKET: u16 = 3 << 8;
@@ -24,79 +14,6 @@ const VERDICTS: u16 = PACKET | 3;
 /// The number of packets that may wait in each direction. The kernel drops further ones, and TCP
 /// sends them again.
 const PACKETS_MAX: u32 = 8192;
-
-/// The rules of one service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Rules {
-    pub(super) addresses: Vec<IpAddr>,
-    /// The queue of the output. The input has the next one.
-    queue: u16,
-}
-
-fn run(program: &str, words: &str) -> io::Result<()> {
-    let mut command = Command::new(program);
-    let output = command
-        .args(words.split(' '))
-        .env("PATH", PATH)
-        .stdin(Stdio::null())
-        .output();
-    printed_by(
-        program,
-        output.map_err(failed(format!("--hold needs the program {program}")))?,
-    )
-    .map(drop)
-}
-
-impl Rules {
-    pub(crate) fn new(service: &Name, addresses: Vec<IpAddr>) -> Rules {
-        let [low, high, ..] = *blake3::hash(service.as_str().as_bytes()).as_bytes();
-        Rules {
-            addresses,
-            queue: u16::from_le_bytes([low, high]).max(1024) & !1,
-        }
-    }
-
-    /// Each rule with its program. The table `mangle` leaves the machine's filters in force.
-    /// Neighbours need ICMPv6 at once.
-    fn each(&self, verb: char) -> impl Iterator<Item = (&'static str, String)> {
-        self.addresses.iter().flat_map(move |ip| {
-            let (program, icmp) = if ip.is_ipv4() {
-                ("iptables", "icmp")
-            } else {
-                ("ip6tables", "icmpv6")
-            };
-            [("OUTPUT -s", self.queue), ("INPUT -d", self.queue + 1)].map(|(side, queue)| {
-                (
-                    program,
-                    format!(
-                        "-w 5 -t mangle -{verb} {side} {ip} ! -p {icmp} -j NFQUEUE --queue-num \
-                         {queue}"
-                    ),
-                )
-            })
-        })
-    }
-
-    pub(crate) fn add(&self) -> io::Result<()> {
-        self.remove();
-        for (program, words) in self.each('I') {
-            run(program, &words)?;
-        }
-
-        // The closing sockets of an earlier program would end the connections that the next one
-        // restores.
-        for ip in &self.addresses {
-            let _ = run("ss", &format!("--kill --tcp src [{ip}]"));
-        }
-        Ok(())
-    }
-
-    pub(crate) fn remove(&self) {
-        for (program, words) in self.each('D') {
-            while run(program, &words).is_ok() {}
-        }
-    }
-}
 
 /// The packets of one direction, by the kernel's numbers.
 #[derive(Clone, Copy, Default)]

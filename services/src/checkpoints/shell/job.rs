@@ -1,7 +1,8 @@
 //! The program of a shim, with all its children.
 
-use super::{command, wait_for};
+use super::wait_for;
 use crate::programs::shell::launch::{self, Plan};
+use crate::programs::shell::shim::command;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;

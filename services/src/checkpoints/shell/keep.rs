@@ -6,20 +6,22 @@
 //! - Memory and directory of a checkpoint show one moment, at which the program stands still.
 //! - A packet leaves only when a checkpoint is durable that has begun after it.
 
-use super::criu::Criu;
+use super::criu::{self, Criu};
 use super::directory::{Directory, Entries, Kind, Restore, Since};
-use super::hold::{Queues, Rules};
+use super::hold::Queues;
 use super::inspect::{Bounds, Findings, Lock, fingerprint, is_deserted};
 use super::job::Job;
-use super::{Address, Daemon, TICK, criu, furnish, inputs, must_end, wait_for};
-use crate::checkpoints::shim::{
+use super::{Daemon, TICK, furnish, inputs, must_end, wait_for};
+use crate::messages::shim::{
     Blob, Commit, FromShim, OUTDATED_MARK, Opening, Part, Piece, Stage, ToShim,
 };
+use crate::programs::shell::errors::failed;
 use crate::programs::shell::launch::{Plan, lend_stderr};
 use crate::programs::shell::log;
+use crate::programs::shell::packet_rules::Rules;
 use crate::programs::shell::program::describe;
+use crate::programs::shell::shim::Address;
 use crate::reason::Reason;
-use crate::shell::failed;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -265,7 +267,7 @@ struct Shim<'a> {
     is_asked: bool,
 }
 
-pub(super) fn run(
+pub(crate) fn run(
     address: &Address,
     plan: &Plan,
     every: Option<Duration>,

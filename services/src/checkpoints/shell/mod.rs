@@ -1,12 +1,4 @@
-//! `pulsar-cell`: the parent of a program that can be checkpointed (see
-//! [`crate::checkpoints::shim`]).
-//!
-//! The first process only makes a namespace of processes, and waits. Its child is process 1 there,
-//! and does the work in one thread. The program's ids begin at 1,000. So CRIU's own processes never
-//! take one of them during a restore.
-//!
-//! Standard output is a socket to the supervisor. The supervisor shuts it down to ask for the end,
-//! and reads the shim's last message from it.
+//! The work of a shim, with the tools that it shares with the shim of a troupe's member.
 
 pub(crate) mod criu;
 mod directory;
@@ -14,121 +6,31 @@ mod hold;
 mod inputs;
 pub(crate) mod inspect;
 pub(crate) mod job;
-mod keep;
-mod trial;
+pub(crate) mod keep;
+pub(crate) mod trial;
 
-pub(crate) use hold::Rules;
 pub(crate) use inspect::fingerprint;
 pub(crate) use trial::verdict as criu_verdict;
 
-use super::shim::{FromShim, ToShim};
-use crate::Name;
-use crate::groups::catalog::Edition;
-use crate::programs::shell::launch::Plan;
-use crate::shell::{OWN_PROGRAM, Supervisors, failed, wire};
+use crate::messages::shim::{FromShim, ToShim};
+use crate::programs::shell::errors::failed;
+use crate::programs::shell::shim::Address;
+use crate::programs::shell::wire;
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::signal::Signal;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
-use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The first argument of this program.
-pub(crate) const NAME: &str = "pulsar-cell";
-/// The variable that holds the plan.
-pub(super) const PLAN: &str = "PULSAR_PLAN";
 /// A directory in memory that only this shim sees.
 pub(crate) const SCRATCH: &str = "/run/pulsar-cell";
 /// The longest wait for an event.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 const NOTHING: Option<&str> = None;
-
-/// The work of a shim.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Role {
-    /// It checkpoints its program at this interval, and before each packet that these rules hold.
-    Keep(Address, Option<Duration>, Option<Rules>),
-    /// It runs a member of a troupe.
-    Member(Address),
-    /// It tries CRIU.
-    Trial,
-}
-
-/// Where the daemon finds a shim, and the run that the shim belongs to.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Address {
-    #[serde(rename = "keepers")]
-    pub supervisors: Supervisors,
-    pub name: Name,
-    pub born: Edition,
-}
-
-pub(crate) fn plan() -> io::Result<Plan> {
-    Ok(serde_json::from_str(
-        &std::env::var(PLAN).map_err(io::Error::other)?,
-    )?)
-}
-
-/// Runs this program in another role, with a plan.
-pub(crate) fn command(role: &str, plan: &Plan) -> io::Result<Command> {
-    let mut command = Command::new(OWN_PROGRAM);
-    command
-        .arg0(role)
-        .arg(role)
-        .env(PLAN, serde_json::to_string(plan)?)
-        .stdin(Stdio::null());
-    Ok(command)
-}
-
-pub(crate) fn main() -> io::Result<()> {
-    let mut plan = plan()?;
-    nix::sys::prctl::set_name(c"pulsar-cell")?;
-    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-    if std::process::id() != 1 {
-        close_inherited()?;
-        let entered = unshare(CloneFlags::CLONE_NEWPID)
-            .map_err(io::Error::from)
-            .and_then(|()| command(NAME, &plan)?.status());
-        return entered.map(drop).or_else(|error| {
-            last_words(&format!("cannot have a namespace of processes: {error}"))
-        });
-    }
-
-    let ended = match plan.shim.take() {
-        Some(Role::Keep(address, every, rules)) => {
-            keep::run(&address, &plan, every, rules.as_ref())
-        }
-        Some(Role::Member(address)) => crate::troupes::shell::run(&address, plan),
-        Some(Role::Trial) | None => trial::run(plan),
-    };
-    ended.or_else(|error| last_words(&error.to_string()))
-}
-
-/// Closes what the daemon's own parent has left open, because CRIU would find that in the program.
-/// Call this before any `open`.
-fn close_inherited() -> io::Result<()> {
-    for fd in linux::procfs::descriptors()?
-        .into_iter()
-        .filter(|fd| *fd > 2)
-    {
-        let _ = nix::unistd::close(fd);
-    }
-    Ok(())
-}
-
-/// Tells the supervisor why the shim ends. The text ends a sentence about the service.
-fn last_words(text: &str) -> io::Result<()> {
-    io::stdout()
-        .write_all(text.as_bytes())
-        .and_then(|()| io::stdout().flush())
-}
 
 /// Gives this process the mounts that CRIU needs.
 pub(crate) fn furnish() -> io::Result<()> {
@@ -269,4 +171,11 @@ impl Daemon {
         self.stream.take_if(|_| message.is_none());
         message
     }
+}
+
+/// Tells the supervisor why the shim ends. The text ends a sentence about the service.
+pub(crate) fn last_words(text: &str) -> io::Result<()> {
+    io::stdout()
+        .write_all(text.as_bytes())
+        .and_then(|()| io::stdout().flush())
 }

@@ -1,10 +1,11 @@
 //! Proves this machine's CRIU with a real checkpoint. `criu check` passes on versions that fail
 //! with a TCP socket.
 
-use super::criu::Criu;
+use super::criu::{self, Criu};
 use super::job::Job;
-use super::{NAME, Role, command, criu, furnish, last_words};
+use super::{furnish, last_words};
 use crate::programs::shell::launch::Plan;
+use crate::programs::shell::shim::{NAME, Role, command};
 use crate::spec::ROOT;
 use parking_lot::Mutex;
 use std::io;
@@ -91,7 +92,7 @@ fn try_once() -> io::Result<()> {
     }
 }
 
-pub(super) fn run(plan: Plan) -> io::Result<()> {
+pub(crate) fn run(plan: Plan) -> io::Result<()> {
     // CRIU would give the program the daemon's own settings for memory pressure.
     let _ = rustix::process::configure_io_flusher_behavior(false);
     furnish()?;

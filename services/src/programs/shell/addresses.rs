@@ -5,9 +5,9 @@
 //! from it.
 
 use super::announce::{Interface, Probe, announce};
+use super::errors::failed;
 use super::netlink::{self, Assigned, NetInterface};
 use crate::reason::Reason;
-use crate::shell::failed;
 use crate::spec::Address;
 use cluster::Instant;
 use cluster::shell::clock::{BootClock, Clock};

@@ -3,7 +3,7 @@
 //! Invariant: after [`Cgroup::prepare_fence`], a freeze and a kill of that group need no new
 //! descriptor.
 
-use crate::shell::failed;
+use super::errors::failed;
 use linux::look::{self, Look};
 use linux::mounts::{self, Mounted};
 use nix::errno::Errno;

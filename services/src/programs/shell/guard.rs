@@ -13,11 +13,12 @@
 //!   still has its settings.
 //! - A node removes only its own guards. One machine can have several nodes.
 
+use super::errors::failed;
 use super::log;
+use super::setup::Site;
 use super::systemctl::systemctl;
 use super::unit::{self, Properties, Unit};
-use crate::shell::{Site, failed};
-use crate::{Guarded, Holes, UnitFault};
+use crate::machine::{Guarded, Holes, UnitFault};
 use cluster::BoxFuture;
 use linux::look;
 use nix::time::{ClockId, clock_gettime};

@@ -9,10 +9,9 @@
 //! - Another node chooses the place of the mount, and its files. Without consent for root, no step
 //!   as root depends on either.
 
-use crate::checkpoints::shell as shim;
-use crate::checkpoints::shell::Role;
+use super::errors::failed;
+use super::shim::{self, Role};
 use crate::messages::Mount;
-use crate::shell::failed;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
@@ -39,6 +38,8 @@ pub(crate) const NAME: &str = "pulsar-launch";
 pub(crate) const INSIDE: &str = "pulsar-launch-inside";
 /// The default of the variable `PATH`, as under systemd.
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// This path leads to the running program, even if an upgrade has replaced its file.
+pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// The process to make.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -2,7 +2,8 @@
 //!
 //! Invariants: a program never fills the disk, and a full disk never stops a program.
 
-use crate::{Excerpt, Name, Part};
+use crate::machine::{Excerpt, Part};
+use crate::name::Name;
 use std::fs::File;
 use std::io::{self, PipeWriter, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};

@@ -4,19 +4,19 @@
 //! Invariant: the main loop waits for nothing that can hang. So it freezes the programs when their
 //! service lease ends. That needs no new descriptor and no new thread.
 
-use super::addresses::Addresses;
+use super::addresses::{self, Addresses};
 use super::cgroup::Cgroup;
 use super::descent::Descent;
 use super::escapes::Escapes;
-use super::program::Task;
+use super::program::{self, Task};
+use super::setup::{SUPERVISOR, Setup};
 use super::systemctl::is_shutting_down;
 use super::traces::Traces;
 use super::unit::Unit;
-use super::{addresses, program};
-use crate::Name;
+use super::wire;
 use crate::messages::{Directive, Report, Term};
+use crate::name::Name;
 use crate::programs::supervisor::{Action, Input, Supervisor};
-use crate::shell::{SUPERVISOR, Setup, wire};
 use cluster::shell::clock::{BootClock, Clock};
 use linux::look::is_shortage;
 use parking_lot::Mutex;

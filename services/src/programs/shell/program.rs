@@ -1,23 +1,23 @@
 //! One start of one service in its supervisor: the addresses, the program or the unit, the checks,
 //! and the end of all these.
 
-use super::addresses::Placed;
+use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
 use super::descent::Descent;
 use super::escapes::{self, Tracker};
-use super::launch::Plan;
+use super::launch::{self, OWN_PROGRAM, Plan};
+use super::log;
+use super::packet_rules::Rules;
 use super::process::Shared;
+use super::shim::{Address, Role};
 use super::systemctl::is_shutting_down;
 use super::unit::{Activity, Unit};
-use super::{addresses, launch, log};
-use crate::checkpoints::shell::{Address, Role, Rules};
-use crate::kind::GroupKind;
+use crate::catalog::kind::GroupKind;
+use crate::machine::start_note;
 use crate::messages::{Edition, Member, Term};
-use crate::programs::fence::WAIVER;
-use crate::programs::logs::start_note;
 use crate::programs::supervisor::Input;
 use crate::reason::Reason;
-use crate::shell::OWN_PROGRAM;
+use crate::spec::fence::WAIVER;
 use crate::spec::{self, Fence, TIME_MAX};
 use linux::look::{self, IfKnown};
 use nix::sys::signal::{Signal, kill};

@@ -6,14 +6,14 @@
 //!
 //! Invariant: the daemon itself never touches a mount here, because it would wait for itself.
 
-use super::launch::{self, Plan};
+use super::launch::{self, OWN_PROGRAM, Plan};
 use super::program::judge;
+use super::setup::Site;
 use super::systemctl::ask_systemd;
 use super::unit::Properties;
 use super::{addresses, log};
-use crate::shell::{OWN_PROGRAM, Site};
+use crate::machine::{Findings, Rehearsal};
 use crate::spec::Spec;
-use crate::{Findings, Rehearsal};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, Uid, User};
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 //! nothing about a unit. An order has only systemd's own limits, because a database may need an
 //! hour for its start.
 
-use crate::shell::{failed, printed_by};
+use super::errors::{failed, printed_by};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;

@@ -8,11 +8,11 @@
 
 use super::addresses::{self, Placed};
 use super::cgroup::{Cgroup, processes_in};
+use super::errors::failed;
 use super::escapes::{self, Escapes};
+use super::packet_rules::Rules;
 use super::unit::Unit;
-use crate::Name;
-use crate::checkpoints::shell::Rules;
-use crate::shell::failed;
+use crate::name::Name;
 use linux::look::{self, Look};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;

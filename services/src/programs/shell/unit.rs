@@ -9,12 +9,14 @@
 //! - No freeze and no kill waits for systemd. A unit has ended only when systemd says so.
 
 use super::cgroup::Cgroup;
+use super::errors::failed;
 use super::freezer;
+use super::setup::SUPERVISOR;
 use super::systemctl::{ask_systemd, is_unanswered, systemctl};
-use crate::programs::fence::{WAIVER, container_fault};
-use crate::shell::{SUPERVISOR, failed};
+use crate::machine::UnitFault;
+use crate::name::Name;
 use crate::spec::Fence;
-use crate::{Name, UnitFault};
+use crate::spec::fence::{WAIVER, container_fault};
 use linux::look;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

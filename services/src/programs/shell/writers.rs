@@ -5,7 +5,7 @@
 
 use super::traces::Supervisors;
 use super::unit::{Unit, has_systemd};
-use crate::Name;
+use crate::name::Name;
 use crate::spec::Fence;
 use linux::look::{self, IfKnown, Look};
 use linux::mounts::{self, Mounted};

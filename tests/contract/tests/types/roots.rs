@@ -96,9 +96,9 @@ pub(crate) const POSTCARD: &[&str] = &[
     "kv::Session",
     "kv::script::Input",
     "kv::script::Output",
-    "services::listen_addresses::ListenAddress",
-    "services::checkpoints::shim::FromShim",
-    "services::checkpoints::shim::ToShim",
+    "services::catalog::listen_address::ListenAddress",
+    "services::messages::shim::FromShim",
+    "services::messages::shim::ToShim",
     "services::troupes::member::Nested",
 ];
 
@@ -152,7 +152,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::questions::UsedReply",
     "node::questions::UsersReply",
     "daemon::transfer::orders::Route",
-    "services::agent::Question",
+    "services::base::questions::Question",
     "fs::transfer::step::Wants",
     "reports::transfer::TargetReport",
     "reports::preview::TargetPreview",
@@ -172,12 +172,12 @@ pub(crate) const TEXT: &[&str] = &[
     // The file of a local cluster.
     "tools::dev::Record",
     // The catalog of services, and what a daemon shares with their supervisors.
-    "services::groups::catalog::Catalog",
-    "services::groups::world::Offer",
-    "services::groups::world::Record",
+    "services::catalog::Catalog",
+    "services::world::Offer",
+    "services::world::Record",
     "services::messages::Directive",
     "services::messages::Report",
-    "services::shell::Setup",
+    "services::programs::shell::setup::Setup",
     "services::programs::shell::launch::Plan",
     "services::programs::shell::traces::Traces",
     // Volumes.

@@ -12,7 +12,7 @@ use super::{set_timing, settle};
 use cluster::config::Timeouts;
 use cluster::testing::test_config;
 use cluster::{Instant, Timing};
-use services::groups::handover::{Mark, Marking, Tenure, lease_end};
+use services::handover::{Mark, Marking, Tenure, lease_end};
 use services::messages::{Directive, ServiceLease};
 use services::programs::supervisor::{Action as SupervisorAction, Input, Supervisor};
 use stateright::{Model, Property};
