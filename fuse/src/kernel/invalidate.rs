@@ -20,7 +20,7 @@
 //!
 //! Excludes: what must be invalidated, and when (`cached`).
 
-use super::cached::{Data, KernelCache, NextStep, Refresh, Revocation, spread};
+use super::cached::{Data, KernelCache, NextStep, Probed, Refresh, Revocation, spread};
 use super::own_fds::use_own_fds;
 use super::probe::{Probe, ProbeError};
 use super::quiescer::Quiescer;
@@ -810,8 +810,12 @@ impl Lane {
                 if !is_behind {
                     return Ok(true);
                 }
-                let size = seen.sent.size;
-                match self.cache.probed(ino, self.thread, size, has_all, !patient) {
+                let probed = Probed {
+                    size: seen.sent.size,
+                    has_all,
+                    ignores_late_replies: !patient,
+                };
+                match self.cache.probed(ino, self.thread, probed) {
                     NextStep::Done => return Ok(true),
                     NextStep::Purge => {
                         // The purge may wait for a change whose reply `held` delays.

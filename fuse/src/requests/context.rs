@@ -259,12 +259,14 @@ impl Context {
         thread: u32,
         append: Option<u64>,
     ) -> Option<Changing<'_>> {
-        let (changing, cached) = self.cache.change(ino, thread, append);
+        let begun = self.cache.change(ino, thread, append);
         self.handles.users.allow_change(ino);
-        if cached {
+
+        let begun = begun?;
+        if begun.must_invalidate {
             self.forget_attributes(ino);
         }
-        changing
+        Some(begun.guard)
     }
 
     /// A file's version and size; `None` if the inode is not a file.

@@ -68,7 +68,7 @@ impl KernelCache {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino)
             && inode.has_pages
         {
-            Self::begin_purge(inode);
+            inode.begin_purge();
             counts = true;
         }
 

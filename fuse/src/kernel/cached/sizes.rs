@@ -156,7 +156,7 @@ impl KernelCache {
     }
 
     pub(crate) fn remove_writer(&self, ino: u64, handle: FileHandle) {
-        self.lower(ino, |rest| {
+        self.count_down(ino, |rest| {
             let Some(sizes) = &mut rest.sizes else { return };
             sizes.set_asynchronous(handle, false);
             sizes.writers -= 1;

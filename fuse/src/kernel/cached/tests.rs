@@ -1,8 +1,15 @@
 //! Tests of what the kernel may cache.
 
+use super::pages::{ASKS_AGAIN, BUSY};
 use super::*;
+use crate::kernel::hashed_name::HashedName;
 
 const TTL: Duration = Duration::from_secs(1);
+const FOUND_ALL: Probed = Probed {
+    size: 10,
+    has_all: true,
+    ignores_late_replies: false,
+};
 
 /// The reply to a thread about a file with data of this version.
 fn answer(thread: u32, version: u64) -> Answer {
@@ -88,7 +95,14 @@ fn ask(cache: &KernelCache, version: u64, whole: bool) -> NextStep {
         },
         Duration::ZERO,
     );
-    cache.probed(7, 9, 10, whole, false)
+    cache.probed(
+        7,
+        9,
+        Probed {
+            has_all: whole,
+            ..FOUND_ALL
+        },
+    )
 }
 
 #[test]
@@ -127,7 +141,7 @@ fn only_a_probe_settles_a_revoked_file() {
 
     cache.revoke(7);
     assert_eq!(
-        (cache.probed(7, 9, 10, true, false), sent()),
+        (cache.probed(7, 9, FOUND_ALL), sent()),
         (NextStep::Done, Duration::ZERO)
     );
     assert_eq!(
@@ -189,7 +203,14 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
     );
 
     assert_eq!(
-        cache.probed(7, 9, 10, true, true),
+        cache.probed(
+            7,
+            9,
+            Probed {
+                ignores_late_replies: true,
+                ..FOUND_ALL
+            }
+        ),
         NextStep::Done,
         "borne with"
     );
@@ -217,7 +238,7 @@ fn a_link_confirms_only_followed_changes() {
     let linked = |writer, is_revoked| {
         let cache = KernelCache::new(Arc::default());
         cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-        let mut changing = cache.change(7, writer, None).0.expect("it is known");
+        let mut changing = cache.change(7, writer, None).expect("it is known").guard;
         changing.reach(Reach::default());
         drop(changing);
         if is_revoked {
@@ -375,7 +396,7 @@ fn only_a_probe_ends_doubt() {
 async fn changes_wait_for_a_running_probe() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    let mut changing = cache.change(7, 2, None).0.expect("it is known");
+    let mut changing = cache.change(7, 2, None).expect("it is known").guard;
     assert!(
         !cache.doubt(7, 1, data(1)),
         "the change may follow this reply"
@@ -408,8 +429,8 @@ async fn changes_wait_for_a_running_probe() {
     // The same is true if the thread has exited.
     cache
         .change(7, 2, None)
-        .0
         .expect("it is known")
+        .guard
         .reach(Reach {
             end: 20,
             zeros: false,
@@ -423,7 +444,7 @@ async fn changes_wait_for_a_running_probe() {
 #[test]
 fn a_read_waits_after_a_remote_truncation() {
     let cache = KernelCache::new(Arc::default());
-    let append = || cache.change(7, 2, Some(15)).0.expect("it is known");
+    let append = || cache.change(7, 2, Some(15)).expect("it is known").guard;
     let doubtful = || cache.doubt(7, 1, data(1));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
 
@@ -450,7 +471,7 @@ fn a_read_waits_after_a_remote_truncation() {
 fn kernel_zeroing_can_hide_remote_writes() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    let mut changing = cache.change(7, 2, None).0.expect("it is known");
+    let mut changing = cache.change(7, 2, None).expect("it is known").guard;
     changing.reach(Reach {
         end: 0,
         zeros: true,
@@ -558,10 +579,18 @@ fn processed_replies_clear_pending_changes() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     let ask = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
-    let (changing, cached) = cache.change(7, 2, None);
-    assert!(cached, "the cached attributes are about to become outdated");
+    let changing = cache.change(7, 2, None).expect("it is known");
+    assert!(
+        changing.must_invalidate,
+        "the cached attributes are about to become outdated"
+    );
     assert_eq!(ask(1), Duration::ZERO);
-    assert!(!cache.change(7, 3, None).1);
+    assert!(
+        !cache
+            .change(7, 3, None)
+            .expect("it is known")
+            .must_invalidate
+    );
 
     cache.processed(7, 3);
     drop(changing);
@@ -726,7 +755,7 @@ fn pages_in_flight_count_for_writes() {
     assert!(cache.may_map_pages(7), "the reply may have old data");
 
     cache.record_pages(start, 7, 0, 1);
-    KernelCache::begin_purge(cache.shard(7).lock().get_mut(&7).unwrap());
+    cache.shard(7).lock().get_mut(&7).unwrap().begin_purge();
     assert!(cache.may_map_pages(7), "the purge has not ended");
     cache.purged(7);
     assert!(!cache.may_map_pages(7));
