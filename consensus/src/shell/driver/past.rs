@@ -2,7 +2,7 @@
 //!
 //! Excludes: its log (`raft::past`), and the proof of a rollback (`pulses`).
 
-use super::{RaftTask, Saved};
+use super::raft_task::{RaftTask, Saved};
 use crate::pulses::Pulse;
 use crate::raft::RaftWire;
 use crate::store::{self, Batch};
