@@ -14,7 +14,8 @@ use super::facts::{self, Refused, has_time, is_kind};
 use super::faults::{self, may_be_damage};
 use super::successors::UnreadableSuccessors;
 use super::tree::{
-    self, HANDLE, done_if, errno_of, insist, keeping_times, open_within, remove_all, waiting_name,
+    self, HANDLE, border_of, done_if, errno_of, insist, keeping_times, open_within, remove_all,
+    wait_in_first, waiting_name,
 };
 use super::{ASIDE, ReceiveError, Result};
 use crate::FileKind;
@@ -276,11 +277,7 @@ impl Effects<'_> {
     fn refusal(&self, verb: &str, name: &[u8], error: Errno) -> Result<String> {
         let is_damage = self.meets_damage && may_be_damage(error);
         if is_of_one_file(error) || is_damage || error == Errno::DQUOT && self.is_copy {
-            let place = if error == Errno::XDEV {
-                " across the border of a mount or of a directory quota"
-            } else {
-                ""
-            };
+            let place = border_of(error);
             return Ok(format!(
                 "cannot {verb} it{place}: {}",
                 std::io::Error::from(error)
@@ -508,12 +505,7 @@ impl Effects<'_> {
         }
 
         let above = self.cursor.above(usize::MAX)?;
-        let mut tries = above
-            .iter()
-            .map(|top| keeping_times(top, || step(top, waiting_name(entry.number))));
-        tries
-            .find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM)))
-            .unwrap_or(Err(Errno::XDEV))
+        wait_in_first(&above, |top| step(top, waiting_name(entry.number)))
     }
 
     /// Carries out the fate of an old name.

@@ -4,8 +4,9 @@
 //! The invariants are those of `tree`.
 
 use super::tree::{
-    HANDLE, Omissions, done_if, errno_of, insist, keeping_times, kind_of, make_directory,
-    make_inode, names_in, open_file, open_within, punch, remove_all, waiting_name,
+    HANDLE, Omissions, border_of, done_if, errno_of, insist, keeping_times, kind_of,
+    make_directory, make_inode, names_in, open_file, open_within, punch, remove_all, wait_in_first,
+    waiting_name,
 };
 use super::{ReceiveError, Result, STAGING, Target, cannot, facts};
 use crate::transfer::record::{Decoder, Facts, NewInode, Path, Record, Subject};
@@ -190,11 +191,7 @@ impl Tree {
         };
 
         result.map_err(|error| {
-            let place = if error == Errno::XDEV {
-                " across the border of a mount or of a directory quota"
-            } else {
-                ""
-            };
+            let place = border_of(error);
 
             // An old name that stays would get the contents of another file.
             let is_of_file = OF_ONE_FILE.contains(&error)
@@ -316,13 +313,7 @@ impl Tree {
             append_parked(&self.staging, number)?;
         }
 
-        let mut tries = self
-            .above(path)?
-            .into_iter()
-            .map(|dir| keeping_times(&dir, || step(&dir, &waiting_name(number))));
-        tries
-            .find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM)))
-            .unwrap_or(Err(Errno::XDEV))
+        wait_in_first(&self.above(path)?, |dir| step(dir, &waiting_name(number)))
     }
 
     /// Removes a name. With a number, its inode waits for another one.

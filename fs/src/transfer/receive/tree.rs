@@ -50,6 +50,27 @@ pub(super) fn kind_of(inode: &impl AsFd) -> io::Result<FileType> {
     Ok(FileType::from_raw_mode(fs::fstat(inode)?.st_mode))
 }
 
+/// What an error adds to the description of the step that has failed.
+pub(super) fn border_of(error: Errno) -> &'static str {
+    if error == Errno::XDEV {
+        " across the border of a mount or of a directory quota"
+    } else {
+        ""
+    }
+}
+
+/// Runs a step that gives an inode its waiting name, in the first of some directories that a
+/// directory quota lets it reach.
+pub(super) fn wait_in_first(
+    dirs: &[OwnedFd],
+    step: impl Fn(&OwnedFd) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut tries = dirs.iter().map(|dir| keeping_times(dir, || step(dir)));
+    tries
+        .find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM)))
+        .unwrap_or(Err(Errno::XDEV))
+}
+
 pub(super) fn done_if(repeated: Errno, result: io::Result<()>) -> io::Result<()> {
     if result == Err(repeated) {
         Ok(())
