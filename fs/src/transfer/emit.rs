@@ -10,7 +10,7 @@
 //! step, so positions stay valid.
 
 use super::changes::{
-    Change, Name, Pair, Piece, Precautions, Scope, Side, TOP, data_bytes, pieces,
+    Change, Located, Name, Pair, Piece, Precautions, Scope, Side, TOP, Version, Which, data_bytes,
 };
 use super::record::{Encoder, Facts, NewInode};
 use super::step::{
@@ -197,17 +197,17 @@ async fn was(side: &Side<'_>, ino: Ino, lacks: &Lacks) -> Result<Was> {
 
 /// The old names of an inode, each with its fate.
 fn fates(change: &Change) -> Vec<(&Name, Fate)> {
-    if change.is_whole || change.names[1].is_empty() {
+    if change.is_whole || change.names.to.is_empty() {
         let fate = if change.keeps_old {
             Fate::Aside
         } else {
             Fate::Ends
         };
-        return change.names[0].iter().map(|name| (name, fate)).collect();
+        return change.names.from.iter().map(|name| (name, fate)).collect();
     }
 
-    let gone = BTreeSet::from_iter(change.only_in(0));
-    let mut is_wanted = change.only_in(1).next().is_some();
+    let gone = BTreeSet::from_iter(change.only_in(Which::From));
+    let mut is_wanted = change.only_in(Which::To).next().is_some();
     let fate = |name| match (
         gone.contains(name),
         (gone.is_empty() || gone.contains(name)) && std::mem::take(&mut is_wanted),
@@ -217,7 +217,7 @@ fn fates(change: &Change) -> Vec<(&Name, Fate)> {
         (false, true) => (name, Fate::Shares),
         (false, false) => (name, Fate::Stays),
     };
-    change.names[0].iter().map(fate).collect()
+    change.names.from.iter().map(fate).collect()
 }
 
 impl Writer<'_> {
@@ -283,7 +283,7 @@ impl Writer<'_> {
     fn go(&mut self, side: &Side<'_>, mut dir: Ino) {
         let mut below = Vec::new();
         let mut depth = 0;
-        while let Some((name, own)) = side.located(dir) {
+        while let Some(Located { name, depth: own }) = side.located(dir) {
             if self
                 .way
                 .dirs
@@ -407,13 +407,12 @@ impl Writer<'_> {
         .await?;
 
         if needs_bytes {
-            self.bytes(
-                view,
-                entry,
-                &pieces(None, (&inode, &runs), Vec::new()),
-                how.is_some(),
-            )
-            .await?;
+            let version = Version {
+                inode: &inode,
+                runs: &runs,
+            };
+            self.bytes(view, entry, &version.pieces(), how.is_some())
+                .await?;
         }
 
         if how.is_some() {
@@ -499,7 +498,7 @@ impl Writer<'_> {
                 .map(|number| Ino(*number)),
         ) {
             let _ = readable(side.locate(dir).await)?;
-            let Some((name, _)) = side.located(dir) else {
+            let Some(Located { name, .. }) = side.located(dir) else {
                 continue;
             };
             self.go(side, name.dir);
@@ -584,7 +583,7 @@ impl Writer<'_> {
         let mut all = Vec::from_iter(
             changes
                 .iter()
-                .flat_map(|change| change.only_in(1).map(move |name| (name, change))),
+                .flat_map(|change| change.only_in(Which::To).map(move |name| (name, change))),
         );
         let order = side.order();
         let mut left = BTreeMap::<Ino, usize>::new();
@@ -632,12 +631,12 @@ impl Writer<'_> {
 
     async fn contents(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
         let order = side.order();
-        let mut all = Vec::from_iter(changes.iter().filter(|change| !change.names[1].is_empty()));
-        all.sort_by_key(|change| Reverse(order.get(&change.names[1][0].dir)));
+        let mut all = Vec::from_iter(changes.iter().filter(|change| !change.names.to.is_empty()));
+        all.sort_by_key(|change| Reverse(order.get(&change.names.to[0].dir)));
         for some in all.chunks(REQUEST_INODES) {
             preload(side, some.iter().map(|change| change.ino).collect()).await;
             for change in some {
-                let name = &change.names[1][0];
+                let name = &change.names.to[0];
                 self.go(side, name.dir);
                 let entry = entry_of(name, change.ino);
                 self.bytes(&side.view, &entry, &change.pieces, false)
@@ -651,8 +650,8 @@ impl Writer<'_> {
     }
 
     async fn changes(&mut self, pair: &Pair<'_>, changes: &[Change], lacks: &Lacks) -> Result<()> {
-        Box::pin(self.departures(&pair.sides[0], changes, lacks)).await?;
-        Box::pin(self.arrivals(&pair.sides[1], changes, &pair.damaged)).await?;
+        Box::pin(self.departures(&pair.sides.from, changes, lacks)).await?;
+        Box::pin(self.arrivals(&pair.sides.to, changes, &pair.damaged)).await?;
         self.way.truncate(0);
         for (ino, why) in &pair.damaged {
             self.add(StreamStep::Unreadable(
@@ -665,7 +664,7 @@ impl Writer<'_> {
             .await?;
         }
 
-        Box::pin(self.contents(&pair.sides[1], changes)).await
+        Box::pin(self.contents(&pair.sides.to, changes)).await
     }
 }
 
@@ -675,8 +674,8 @@ fn announce(header: &mut Header, pair: &Pair<'_>, changes: &[Change]) {
     for change in changes {
         let counts = (
             change.ino.0,
-            change.names[0].len(),
-            change.names[1].len(),
+            change.names.from.len(),
+            change.names.to.len(),
             change.pieces.len(),
             change.is_whole,
         );

@@ -8,7 +8,7 @@
 //! Invariant: the searches here run only after damage. So healthy snapshots cost no further read,
 //! unless a stream overwrites the target's files in place.
 
-use super::{Change, Difference, Judged, Name, Pair, Side, TOP, data_bytes, is_flat};
+use super::{Both, Change, Difference, Judged, Name, Pair, Side, TOP, Which, data_bytes, is_flat};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
@@ -165,13 +165,15 @@ impl Pair<'_> {
         // The directories of a name may have been replaced too, so only its last part counts.
         let mut leaving = BTreeSet::new();
         for change in judged.values().flatten() {
-            leaving.extend(change.only_in(0).map(|own| &own.name));
+            leaving.extend(change.only_in(Which::From).map(|own| &own.name));
         }
 
         let mut chosen = Vec::new();
         for change in judged.values().flatten() {
-            let overwrites = !change.names[0].is_empty() || change.is_uncertain;
-            let replaces = change.only_in(1).any(|own| leaving.contains(&own.name));
+            let overwrites = !change.names.from.is_empty() || change.is_uncertain;
+            let replaces = change
+                .only_in(Which::To)
+                .any(|own| leaving.contains(&own.name));
             if self.precautions.reads_first || overwrites || replaces {
                 chosen.push(change.ino);
             }
@@ -198,7 +200,7 @@ impl Pair<'_> {
             let Some(change) = judged.remove(&ino).flatten() else {
                 continue;
             };
-            let read = self.sides[1].require_readable(&change, &mut count).await;
+            let read = self.sides.to.require_readable(&change, &mut count).await;
             judged.insert(ino, self.tolerate(ino, read.map(|()| Some(change)))?);
         }
         Ok(())
@@ -207,7 +209,7 @@ impl Pair<'_> {
     /// Adds all inodes below a directory to a set, and notes the directories that are unreadable.
     pub(super) async fn add_all_below(
         &mut self,
-        side: usize,
+        side: Which,
         dir: Ino,
         found: &mut BTreeSet<Ino>,
     ) -> Result<()> {
@@ -233,9 +235,10 @@ impl Pair<'_> {
             });
         }
 
-        let (older, newer) = &self.snapshots;
         let stored = Source::disk(&self.stored);
-        let read = self.live.records_between(stored, new.ino, older, newer);
+        let read = self
+            .live
+            .records_between(stored, new.ino, &self.older, &self.newer);
         let Some(records) = unless_damaged(Box::pin(read).await)? else {
             return Ok(Past {
                 records: Vec::new(),
@@ -256,19 +259,22 @@ impl Pair<'_> {
             return Ok(Vec::new());
         }
 
-        let mut found = self.sides[1].find_names(&wanted).await?;
+        let mut found = self.sides.to.find_names(&wanted).await?;
         let mut changes = Vec::new();
         for ino in wanted {
             match found.names.remove(&ino) {
                 Some(names) => changes.push(Change {
                     ino,
-                    names: [Vec::new(), names],
+                    names: Both {
+                        from: Vec::new(),
+                        to: names,
+                    },
                     is_lost: true,
                     ..Change::default()
                 }),
                 None if found.unreadable.is_empty() => {
                     self.damaged.remove(&ino);
-                    self.absent.insert((0, ino));
+                    self.absent.insert((Which::From, ino));
                 }
                 None if self.hiding.is_empty() => self.hiding.clone_from(&found.unreadable),
                 None => {}
@@ -285,9 +291,9 @@ impl Pair<'_> {
 
         let removed = changes
             .iter_mut()
-            .filter(|change| change.names[1].is_empty());
+            .filter(|change| change.names.to.is_empty());
         for change in removed {
-            for name in &change.names[0] {
+            for name in &change.names.from {
                 let successor = unless_damaged(self.successor_of(name).await)?;
                 let is_damaged = |ino: Ino| self.damaged.contains_key(&ino);
                 change.keeps_old |= successor.is_none_or(|found| found.is_some_and(is_damaged));
@@ -298,7 +304,7 @@ impl Pair<'_> {
 
     /// The inode that has an old name in the second snapshot.
     async fn successor_of(&self, name: &Name) -> Result<Option<Ino>> {
-        let [old, new] = &self.sides;
+        let Both { from: old, to: new } = &self.sides;
         let find = async {
             let mut dir = if name.dir == TOP { new.top } else { name.dir };
             if new.inode(dir).await?.is_none() {
@@ -323,7 +329,7 @@ impl Pair<'_> {
             if !change.is_lost && !change.is_uncertain {
                 continue;
             }
-            for (side, names) in self.sides.iter().zip(&change.names) {
+            for (side, names) in self.sides.iter().zip(change.names.iter()) {
                 paths.extend(names.iter().map(|name| side.path(name)));
                 if change.ino == side.top {
                     paths.insert(Path::default());
