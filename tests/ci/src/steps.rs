@@ -38,6 +38,8 @@ pub(crate) const STEPS: [(&str, &str); 13] = [
 pub(crate) const PACKAGES: &str = "packages";
 /// The program with the tests of real clusters. The script `ci` has built it.
 const CLUSTERS: &str = "clusters";
+/// The script has also built this program, so that its rules need not wait for the other tests.
+const TIDY: &str = "tidy";
 /// Real clusters have limits of their own. This one ends a test that cannot even fail.
 const CLUSTER_LIMIT: Duration = Duration::from_secs(420);
 /// Checks that compute get only the time that the clusters leave.
@@ -194,8 +196,8 @@ impl Plan {
         }
 
         let mut jobs = vec![tool("fmt", Depth::Quick, "fmt --all --check"), deny];
-        if self.has_clusters() {
-            for suite in self.suites(&format!("--test {CLUSTERS}"))? {
+        if self.has_clusters() || self.wants("unit") {
+            for suite in self.suites(&format!("--test {CLUSTERS} --test {TIDY}"))? {
                 jobs.extend(suite.jobs()?);
             }
         }
@@ -265,7 +267,7 @@ impl Plan {
             for suite in self
                 .suites("--tests")?
                 .iter()
-                .filter(|suite| suite.name != CLUSTERS)
+                .filter(|suite| ![CLUSTERS, TIDY].contains(&&*suite.name))
             {
                 jobs.extend(suite.jobs()?);
             }
