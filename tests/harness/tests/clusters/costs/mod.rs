@@ -1,6 +1,7 @@
 //! Limits on the requests, messages, memory and seeks that everyday jobs take.
 
 mod everyday;
+mod idle;
 mod memory;
 mod owners;
 pub(crate) mod requests;
