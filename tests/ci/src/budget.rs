@@ -2,6 +2,9 @@
 //!
 //! Machines differ by a factor of two. Most checks stay the same from commit to commit, so the
 //! median of their ratios measures the machine. What exceeds that ratio is growth.
+//!
+//! A median cannot tell a slow machine from a change that makes all checks of one kind dearer. So
+//! it counts only as far as another measure of the machine confirms it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,9 +17,12 @@ const SMALL_S: f64 = 0.5;
 const REST: &str = "(the rest)";
 /// A median needs this many rows.
 const ROWS_MIN: usize = 5;
-/// Kernels and disks differ more than processors, so each kind of work has its own ratio. If one
-/// exceeds another by more than this factor, that work has become dearer as a whole.
+/// A kind of work whose ratio exceeds its reference by more than this factor has become dearer as a
+/// whole.
 const RATIOS_APART_MAX: f64 = 1.5;
+/// The reference for clusters: a test that runs only the last release. Other work is no guide,
+/// because a cluster can cost twice as much on a machine that computes just as fast.
+const REFERENCE_CLUSTER: &str = "costs::idle::the_last_release_measures_the_machine";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Cost {
@@ -39,6 +45,39 @@ impl Work {
             _ => Work::Computing,
         }
     }
+
+    fn name(self) -> &'static str {
+        match self {
+            Work::Compiling => "Compiling",
+            Work::Computing => "Computing",
+            Work::Clusters => "A cluster",
+        }
+    }
+}
+
+/// How many times as dear one kind of work is as in the budget.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ratio {
+    work: Work,
+    /// The median of its rows.
+    median: f64,
+    /// The part that the machine explains. The rest is growth.
+    machine: f64,
+}
+
+impl fmt::Display for Ratio {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let work = self.work.name();
+        write!(
+            f,
+            "{work} takes {:.2} times the processor time of the budget",
+            self.median
+        )?;
+        if self.machine < self.median {
+            write!(f, ", but the machine explains at most {:.2}", self.machine)?;
+        }
+        write!(f, ".")
+    }
 }
 
 /// The cost of each check, and of each crate in the steps that compile, by step and name.
@@ -50,6 +89,7 @@ pub(crate) struct Times(BTreeMap<(String, String), Cost>);
 pub(crate) struct Growth {
     /// The share by which the sum has grown.
     pub(crate) share: f64,
+    pub(crate) ratios: Vec<Ratio>,
     /// The rows that have grown, the worst first, with the processor seconds that they add on the
     /// budget's machine.
     pub(crate) rows: Vec<(f64, String)>,
@@ -152,18 +192,21 @@ impl Times {
         self.rows().map(|(.., seconds)| seconds).sum()
     }
 
-    /// How much slower this run's machine is than the budget's, for each kind of work that has
-    /// enough rows in common.
-    fn slowness(&self, budget: &Times) -> BTreeMap<Work, f64> {
+    /// How many times as dear a row is as in the budget, if the budget has enough of it to tell.
+    fn ratio_of_row(&self, budget: &Times, step: &str, name: &str) -> Option<f64> {
+        let now = self.get(step, name)?.processor_s;
+        let before = budget.get(step, name)?.processor_s;
+        (before >= 2.0 * SMALL_S).then(|| now / before)
+    }
+
+    /// The median ratio of each kind of work that has enough rows in common with the budget.
+    fn medians(&self, budget: &Times) -> BTreeMap<Work, f64> {
         let mut ratios = BTreeMap::<Work, Vec<f64>>::new();
-        for (step, name, seconds) in self.rows().filter(|(_, name, _)| *name != REST) {
-            let before = budget
-                .get(step, name)
-                .filter(|cost| cost.processor_s >= 2.0 * SMALL_S);
+        for (step, name, _) in self.rows().filter(|(_, name, _)| *name != REST) {
             ratios
                 .entry(Work::of(step))
                 .or_default()
-                .extend(before.map(|cost| seconds / cost.processor_s));
+                .extend(self.ratio_of_row(budget, step, name));
         }
 
         let median = |(work, mut ratios): (Work, Vec<f64>)| {
@@ -173,15 +216,46 @@ impl Times {
         ratios.into_iter().filter_map(median).collect()
     }
 
+    /// Divides each median between the machine and growth. The kinds of work that have no reference
+    /// of their own are measured by the least median among them.
+    fn ratios(&self, budget: &Times) -> Vec<Ratio> {
+        // A checkout without the history skips that test.
+        let has_run = self
+            .get("cluster", REFERENCE_CLUSTER)
+            .is_some_and(|cost| cost.processor_s >= SMALL_S);
+        let own_reference = |work| {
+            self.ratio_of_row(budget, "cluster", REFERENCE_CLUSTER)
+                .filter(|_| has_run && work == Work::Clusters)
+        };
+
+        let medians = self.medians(budget);
+        let least = medians
+            .iter()
+            .filter(|(work, _)| own_reference(**work).is_none())
+            .map(|(_, median)| *median)
+            .fold(f64::INFINITY, f64::min);
+
+        let divide = |(work, median): (Work, f64)| {
+            let reference = own_reference(work).unwrap_or(least);
+            Ratio {
+                work,
+                median,
+                machine: median.min(reference * RATIOS_APART_MAX),
+            }
+        };
+        medians.into_iter().map(divide).collect()
+    }
+
     /// Compares a whole run with the budget. `None` if the two have too little in common.
     pub(crate) fn growth(&self, budget: &Times) -> Option<Growth> {
-        let slowness = self.slowness(budget);
-        let least = slowness.values().copied().reduce(f64::min)?;
+        let ratios = self.ratios(budget);
+        let least = ratios.iter().map(|ratio| ratio.machine).reduce(f64::min)?;
         let mut added = Times::default();
         for (step, name, seconds) in self.rows() {
-            let ratio = slowness
-                .get(&Work::of(step))
-                .map_or(least, |ratio| ratio.min(least * RATIOS_APART_MAX));
+            let ratio = ratios
+                .iter()
+                .find(|ratio| ratio.work == Work::of(step))
+                .map_or(least, |ratio| ratio.machine);
             added.add(
                 step,
                 name,
@@ -213,6 +287,7 @@ impl Times {
         rows.sort_by(|a, b| b.0.total_cmp(&a.0));
         Some(Growth {
             share: added.sum() / budget.sum(),
+            ratios,
             rows,
         })
     }
@@ -275,6 +350,40 @@ mod tests {
             33.0,
             "all clusters cost three times as much"
         );
+    }
+
+    /// Like `percent`, for runs in which the last release takes 10 and `reference_s` seconds.
+    fn percent_with_reference(seconds: [f64; 3], reference_s: f64) -> f64 {
+        let reference = |seconds| format!("{seconds} 9 cluster {REFERENCE_CLUSTER}");
+        let budget = run([10.0; 3], &reference(10.0));
+        let now = run(seconds, &reference(reference_s));
+        (100.0 * now.growth(&budget).unwrap().share).round()
+    }
+
+    #[test]
+    fn another_kernel_is_no_growth() {
+        assert_eq!(percent_with_reference([10.0, 10.0, 30.0], 30.0), 0.0);
+        assert_eq!(percent_with_reference([10.0, 10.0, 4.0], 4.0), 0.0);
+    }
+
+    #[test]
+    fn the_last_release_reveals_dearer_clusters() {
+        assert_eq!(percent_with_reference([10.0, 10.0, 30.0], 10.0), 31.0);
+        assert_eq!(
+            percent_with_reference([30.0; 3], 10.0),
+            31.0,
+            "a slow processor is no excuse"
+        );
+        assert_eq!(
+            percent_with_reference([10.0, 30.0, 10.0], 10.0),
+            32.0,
+            "the compiler still measures the simulator"
+        );
+    }
+
+    #[test]
+    fn a_skipped_reference_measures_nothing() {
+        assert_eq!(percent_with_reference([10.0; 3], 0.1), -3.0);
     }
 
     #[test]

@@ -317,6 +317,9 @@ fn keeps_budget(times: &Times, budget: &Times) -> bool {
         return false;
     };
 
+    for ratio in &growth.ratios {
+        println!("{ratio}");
+    }
     println!(
         "The processor time differs from the budget by {:+.0} %, apart from this machine's speed.",
         100.0 * growth.share
