@@ -7,7 +7,7 @@ use crate::base::Services;
 use crate::catalog::{Service, Term};
 use crate::messages::figures::{Roster, Usage};
 use crate::messages::{Condition, Progress, ServiceState};
-use crate::reason::Reason;
+use crate::reason::{ExplainedState, Reason};
 use crate::spec::Spec;
 use cluster::watch;
 use failure::{Failure, Outcome};
@@ -183,7 +183,8 @@ impl<'a> BuiltinTerm<'a> {
                     };
             }
 
-            let (state, reason) = state_of(&progress, self.reported_at.lock().elapsed());
+            let ExplainedState { state, reason } =
+                state_of(&progress, self.reported_at.lock().elapsed());
             let own = Condition {
                 state,
                 reason,
@@ -207,13 +208,13 @@ impl<'a> BuiltinTerm<'a> {
     }
 }
 
-/// The state of a resource group whose last report has this age, and its reason.
-fn state_of(progress: &Progress, age: Duration) -> (ServiceState, Reason) {
+/// The state of a resource group whose last report has this age.
+fn state_of(progress: &Progress, age: Duration) -> ExplainedState {
     match (&progress.usage, &progress.roster) {
-        (None, None) => (ServiceState::Starting, Reason::ReadingLog),
-        _ if age >= STALL => (ServiceState::Starting, Reason::Stalled),
+        (None, None) => ExplainedState::new(ServiceState::Starting, Reason::ReadingLog),
+        _ if age >= STALL => ExplainedState::new(ServiceState::Starting, Reason::Stalled),
         (_, Some(roster)) => roster.state(),
-        (Some(_), None) => (ServiceState::Running, Reason::None),
+        (Some(_), None) => ExplainedState::new(ServiceState::Running, Reason::None),
     }
 }
 
@@ -227,7 +228,7 @@ mod tests {
             usage: Some(Usage::default()),
             ..Progress::default()
         };
-        let states = [ORDERS_POLL_INTERVAL, STALL].map(|age| state_of(&progress, age).0);
+        let states = [ORDERS_POLL_INTERVAL, STALL].map(|age| state_of(&progress, age).state);
         assert_eq!(states, [ServiceState::Running, ServiceState::Starting]);
     }
 }

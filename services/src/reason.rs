@@ -9,6 +9,7 @@
 //! - The sentence of a variant never changes.
 //! - Of two variants whose sentences begin alike, the longer beginning stands first.
 
+use reports::status::ServiceState;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -103,6 +104,19 @@ reasons! {
 impl From<Reason> for String {
     fn from(reason: Reason) -> String {
         reason.to_string()
+    }
+}
+
+/// The state of a service, with its reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ExplainedState {
+    pub state: ServiceState,
+    pub reason: Reason,
+}
+
+impl ExplainedState {
+    pub(crate) fn new(state: ServiceState, reason: Reason) -> ExplainedState {
+        ExplainedState { state, reason }
     }
 }
 

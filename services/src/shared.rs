@@ -39,13 +39,15 @@ impl Services {
         T: Serialize + DeserializeOwned + Default,
     {
         Box::pin(self.create_store(answers)).await?;
-        let (_one, life) = self.lock_for_edit().await?;
+        let lock = self.lock_for_edit().await?;
         let changed = async {
             let store = Store::open(&self.node).await?;
             let mut value = store.get(key).await?.unwrap_or_default();
             change(&mut value);
             store
-                .put(key, &value, &|| Lock::CATALOG.is_held(&self.node, life))
+                .put(key, &value, &|| {
+                    Lock::CATALOG.is_held(&self.node, lock.life)
+                })
                 .await
         };
         let changed = Box::pin(changed).await;
@@ -62,7 +64,7 @@ impl Services {
             return Ok(None);
         }
 
-        let (copies, spread) = safety::wanted(&config);
+        let safety::Protection { copies, spread } = safety::wanted(&config);
         let choice = cluster::config::Choice::default();
         let Err(error) = self.node.mkfs(name, copies, space, spread, choice).await else {
             return Ok(Some(copies));

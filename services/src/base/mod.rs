@@ -1,5 +1,5 @@
-//! [`Services`]: the state that all tasks and commands share on one node, and the reads that keep it
-//! current. The layers above add their methods to it.
+//! [`Services`]: the state that all tasks and commands share on one node, and the reads that keep
+//! it current. The layers above add their methods to it.
 //!
 //! - `offer` publishes what this machine can run. `survey`, `rehearsal` and `hooks` find that out.
 //! - `questions` asks and answers the other nodes, and `answers` talks to the client of a command.
@@ -18,7 +18,7 @@ pub(crate) mod survey;
 
 use crate::calls::Calls;
 use crate::catalog::listen_address::ListenAddress;
-use crate::machine::{Machine, Survey};
+use crate::machine::Machine;
 use crate::name::Name;
 use crate::world::{Offer, World};
 use crate::{lock, store};
@@ -35,6 +35,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
+use survey::LastSurvey;
 use tokio::sync::{Notify, RwLock};
 use tokio::time::timeout;
 
@@ -71,6 +72,14 @@ pub(crate) struct Plans {
     pub closes: bool,
 }
 
+/// The reads of the state since the last successful one.
+struct Unread {
+    /// The start of the first.
+    since: Instant,
+    /// The last error.
+    why: String,
+}
+
 /// The services on one node.
 pub struct Services {
     pub(crate) node: Arc<Node>,
@@ -93,12 +102,11 @@ pub struct Services {
     pub(crate) editing: Arc<tokio::sync::Mutex<()>>,
     /// Orders the reads, so that `world` never goes back.
     reading: Arc<tokio::sync::Mutex<()>>,
-    /// The start of the first read since the last successful one, and the last error.
-    unread: Mutex<Option<(Instant, String)>>,
+    /// `None` after a read has succeeded, until the next one begins.
+    unread: Mutex<Option<Unread>>,
     /// The offer that is durable, with its file system and the last revert of that.
     offered: tokio::sync::Mutex<Option<(cluster::FsId, Revert, Offer)>>,
-    /// The newest survey, with its time.
-    survey: Mutex<(Survey, Instant)>,
+    survey: Mutex<LastSurvey>,
     pub(crate) safety: Safety,
     pub(crate) rehearsals: Mutex<BTreeMap<Name, Series>>,
     pub(crate) late_hooks: Mutex<BTreeMap<Name, LateHook>>,
@@ -213,32 +221,29 @@ impl Services {
     /// Says why the last state is too old for a report, if it is.
     pub(crate) fn why_unreadable(&self) -> Option<String> {
         let unread = self.unread.lock();
-        let (since, why) = unread.as_ref()?;
+        let Unread { since, why } = unread.as_ref()?;
         (self.node.cluster().waited_since(*since) >= READ_TIME_MAX).then(|| why.clone())
     }
 
     async fn read(&self) -> Outcome<Arc<World>> {
         let now = self.node.cluster().now();
-        let since = self
-            .unread
-            .lock()
-            .get_or_insert_with(|| {
-                (
-                    now,
-                    format!("file system {} does not answer", store::FS_NAME),
-                )
-            })
-            .0;
+        let unanswered = || Unread {
+            since: now,
+            why: format!("file system {} does not answer", store::FS_NAME),
+        };
+        let since = self.unread.lock().get_or_insert_with(unanswered).since;
 
-        let world = Box::pin(World::load(&self.node)).await.map(Arc::new);
-        *self.unread.lock() = world
-            .as_ref()
-            .err()
-            .map(|error| (since, error.message.clone()));
-        self.calls.route(world.clone()?.routes());
-        self.world.send_replace(Some(world.clone()?));
-        self.save_descriptions(&world.clone()?);
-        world
+        let loaded = Box::pin(World::load(&self.node)).await;
+        *self.unread.lock() = loaded.as_ref().err().map(|error| Unread {
+            since,
+            why: error.message.clone(),
+        });
+
+        let world = Arc::new(loaded?);
+        self.calls.route(world.routes());
+        self.world.send_replace(Some(world.clone()));
+        self.save_descriptions(&world);
+        Ok(world)
     }
 
     /// Lets all nodes read the state again.

@@ -19,7 +19,7 @@ impl Services {
         let findings = self.findings();
         let late_hooks = self.late_hooks();
         Means {
-            survey: self.survey.lock().0.clone(),
+            survey: self.survey.lock().found.clone(),
             listen_addresses: self.listen_addresses.lock().clone(),
             findings,
             late_hooks,

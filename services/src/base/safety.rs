@@ -38,30 +38,43 @@ pub(crate) struct Safety {
     raising: Arc<Mutex<()>>,
 }
 
-/// The copies and the spread of the safest file system of the users.
-fn safest(config: &Config) -> (u8, Option<String>) {
-    let all = config
-        .filesystems
-        .iter()
-        .filter(|(_, fs)| !is_reserved(&fs.name));
-    let most = all.max_by_key(|(id, fs)| (fs.copies, config.placement.spreads.contains_key(id)));
-    most.map_or((1, None), |(id, fs)| {
-        (fs.copies, config.placement.spreads.get(id).cloned())
-    })
+/// How safe a file system keeps its data.
+pub(crate) struct Protection {
+    pub copies: u8,
+    /// The key of the label in which the nodes of its copies differ.
+    pub spread: Option<String>,
 }
 
-/// The copies and the spread of a new file system.
-pub(crate) fn wanted(config: &Config) -> (u8, Option<String>) {
+/// The protection of the safest file system of the users.
+fn safest(config: &Config) -> Protection {
+    let spreads = &config.placement.spreads;
+    let all = config.filesystems.iter();
+    let of_users = all.filter(|(_, fs)| !is_reserved(&fs.name));
+    match of_users.max_by_key(|(id, fs)| (fs.copies, spreads.contains_key(id))) {
+        Some((id, fs)) => Protection {
+            copies: fs.copies,
+            spread: spreads.get(id).cloned(),
+        },
+        None => Protection {
+            copies: 1,
+            spread: None,
+        },
+    }
+}
+
+/// The protection of a new file system.
+pub(crate) fn wanted(config: &Config) -> Protection {
     let with_disks: BTreeSet<_> = config
         .disks
         .keys()
         .filter_map(|disk| config.node_of(*disk))
         .collect();
-    let (copies, spread) = safest(config);
-    (
-        copies.max(with_disks.len().min(COPIES_MIN.into()) as u8),
-        spread,
-    )
+    let least = with_disks.len().min(COPIES_MIN.into()) as u8;
+    let safest = safest(config);
+    Protection {
+        copies: safest.copies.max(least),
+        ..safest
+    }
 }
 
 /// The number of copies that the nodes which are up can hold.
@@ -76,8 +89,8 @@ fn copies_max(config: &Config) -> u8 {
 
 /// The next setting that one of the two file systems needs to be as safe.
 fn next_raise(config: &Config) -> Option<(&'static str, FsSetting)> {
-    let (wanted, spread) = safest(config);
-    let copies = wanted.max(COPIES_MIN).min(copies_max(config));
+    let Protection { copies, spread } = safest(config);
+    let copies = copies.max(COPIES_MIN).min(copies_max(config));
     [FS_NAME, JOURNALS_NAME].into_iter().find_map(|name| {
         match config.fs_named(name).filter(|(_, fs)| fs.formatted)? {
             (_, fs) if fs.copies < copies => Some((name, FsSetting::Copies(copies))),
@@ -121,7 +134,7 @@ impl Services {
             return Ok(id);
         }
 
-        let (copies, spread) = wanted(&config);
+        let Protection { copies, spread } = wanted(&config);
         let copies = copies.max(config.fs_named(FS_NAME).map_or(0, |(_, fs)| fs.copies));
         // After the loss of most machines, the services must come back before new machines do.
         let possible = copies.min(copies_max(&config));
@@ -165,7 +178,7 @@ impl Services {
     }
 
     /// Chooses the file system for each journal that `next` begins.
-    pub(crate) async fn admit_data(
+    pub(crate) async fn choose_journals(
         &self,
         before: &Catalog,
         next: &mut Catalog,

@@ -17,8 +17,27 @@ use tokio::time::{timeout, timeout_at};
 
 /// The age at which a survey of the machine is repeated.
 pub(crate) const SURVEY_AGE_MAX: Duration = Duration::from_secs(10);
+/// The time of a survey that should be repeated at once.
+const LONG_AGO: Instant = Instant(0);
 /// How long a survey may take.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The newest survey of this machine.
+#[derive(Clone, Default)]
+pub(super) struct LastSurvey {
+    pub found: Survey,
+    taken: Instant,
+}
+
+/// The description to survey on a node that allows no trial of CRIU.
+fn without_shim(spec: Spec) -> Spec {
+    Spec {
+        keep: None,
+        hold: false,
+        troupe: None,
+        ..spec
+    }
+}
 
 /// A service's unit with its directories.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,19 +72,19 @@ impl UnitDirs {
 impl Services {
     /// The result of this machine's trial of CRIU.
     pub(crate) fn criu(&self) -> Option<Trial> {
-        self.survey.lock().0.criu.clone()
+        self.survey.lock().found.criu.clone()
     }
 
     /// Lets this node look at its machine again now.
     pub(crate) fn survey_soon(&self) {
-        self.survey.lock().1 = Instant(0);
+        self.survey.lock().taken = LONG_AGO;
         self.wake.notify_one();
     }
 
     /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
     pub(crate) async fn renew_survey(&self, age_max: Duration) {
         let now = self.node.cluster().now();
-        let (old, taken) = self.survey.lock().clone();
+        let LastSurvey { found: old, taken } = self.survey.lock().clone();
         let Some(world) = self.world.borrow().clone() else {
             return;
         };
@@ -88,25 +107,13 @@ impl Services {
             return;
         }
 
-        let specs = world
-            .catalog
-            .services
-            .iter()
-            .map(|service| service.spec.clone());
-        let specs = specs
-            .map(|spec| {
-                if is_trusted {
-                    spec
-                } else {
-                    Spec {
-                        keep: None,
-                        hold: false,
-                        troupe: None,
-                        ..spec
-                    }
-                }
-            })
-            .collect();
+        let services = world.catalog.services.iter();
+        let specs = services.map(|service| service.spec.clone());
+        let specs = if is_trusted {
+            specs.collect()
+        } else {
+            specs.map(without_shim).collect()
+        };
 
         let known = old.stray_instances.unwrap_or_default();
         let (found, instances, writers) = tokio::join!(
@@ -115,15 +122,13 @@ impl Services {
             Box::pin(timeout(SURVEY_TIME_MAX, self.survey_writers(&world))),
         );
         let mut last = self.survey.lock();
-        *last = (
-            Survey {
-                edition: world.catalog.edition,
-                stray_instances: Some(instances),
-                outside_writers: writers.unwrap_or(old.outside_writers),
-                ..found.unwrap_or_else(|_| last.0.clone())
-            },
-            now,
-        );
+        last.found = Survey {
+            edition: world.catalog.edition,
+            stray_instances: Some(instances),
+            outside_writers: writers.unwrap_or(old.outside_writers),
+            ..found.unwrap_or_else(|_| last.found.clone())
+        };
+        last.taken = now;
     }
 
     /// The services in whose directories this node's own instance of their unit works, each with a

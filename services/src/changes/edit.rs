@@ -28,6 +28,14 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(30);
 /// Changes a copy of the catalog, which has the next edition. It runs more than once.
 pub(crate) type Change = Box<dyn Fn(&World, &mut Catalog) -> Outcome<()> + Send + Sync>;
 
+/// The catalog's lock. Only [`Services::end_editing`] releases it for the other nodes.
+pub(crate) struct EditLock<'a> {
+    /// Keeps the other commands of this node out.
+    _editing: MutexGuard<'a, ()>,
+    /// The incarnation in which this node has taken the lock.
+    pub life: Incarnation,
+}
+
 /// Returns the catalog after a change.
 pub(crate) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     let mut next = world.catalog.clone();
@@ -130,16 +138,16 @@ impl Services {
             }
             Box::pin(self.create_store(answers)).await?;
         }
-        let (_one, life) = self.lock_for_edit().await?;
-        let changed = self.edit_locked(change, life, answers).await;
+        let lock = self.lock_for_edit().await?;
+        let changed = self.edit_locked(change, lock.life, answers).await;
         self.end_editing().await;
         changed
     }
 
     /// Takes the catalog's lock.
-    pub(crate) async fn lock_for_edit(&self) -> Outcome<(MutexGuard<'_, ()>, Incarnation)> {
+    pub(crate) async fn lock_for_edit(&self) -> Outcome<EditLock<'_>> {
         let locked = async {
-            let one = self.editing.lock().await;
+            let editing = self.editing.lock().await;
             let _ = self
                 .plans
                 .subscribe()
@@ -153,7 +161,10 @@ impl Services {
                 if let Some(life) = life
                     && Lock::CATALOG.take(&self.node, Term::default()).await
                 {
-                    return (one, life);
+                    return EditLock {
+                        _editing: editing,
+                        life,
+                    };
                 }
                 drop(restart_lock);
                 sleep(RETRY).await;
@@ -182,39 +193,48 @@ impl Services {
         let store = Store::open(&self.node).await?;
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
-        Box::pin(self.admit_data(&world.catalog, &mut next, answers)).await?;
+        Box::pin(self.choose_journals(&world.catalog, &mut next, answers)).await?;
 
-        let retiring = world.catalog.must_retire_for(&next);
-        if !retiring.is_empty() {
-            world.catalog.edition = next.edition;
-            world.catalog.retiring = retiring.clone();
-            self.publish(&store, &world.catalog, life).await?;
-            self.until_down(&world.catalog, &retiring, answers).await?;
-            next.edition.0 += 1;
-        }
-
+        self.retire_for(&mut next, &mut world.catalog, &store, life, answers)
+            .await?;
         Box::pin(self.carry_terms(&world.catalog, &mut next)).await?;
+
         self.publish(&store, &next, life).await?;
-        let units = |catalog: &Catalog| {
-            BTreeSet::from_iter(
-                catalog
-                    .services
-                    .iter()
-                    .filter_map(|own| own.spec.unit.clone()),
-            )
-        };
-        if units(&world.catalog) != units(&next) {
+        if units_of(&world.catalog) != units_of(&next) {
             Box::pin(self.gather_guards()).await;
         }
 
         // The next change tries again.
-        if let Err(error) = self.sweep(&world.catalog, &next).await {
+        if let Err(error) = self.delete_removed_data(&world.catalog, &next).await {
             note(answers, format!("warning: {error}")).await;
         }
         Ok(World {
             catalog: next,
             ..world
         })
+    }
+
+    /// Ends the services whose names, addresses or units `next` gives to other resource groups.
+    /// That order takes an edition of its own, so `next` then gets a later one.
+    async fn retire_for(
+        &self,
+        next: &mut Catalog,
+        current: &mut Catalog,
+        store: &Store,
+        life: Incarnation,
+        answers: &Answers,
+    ) -> Outcome<()> {
+        let retiring = current.must_retire_for(next);
+        if retiring.is_empty() {
+            return Ok(());
+        }
+
+        current.edition = next.edition;
+        current.retiring = retiring.clone();
+        self.publish(store, current, life).await?;
+        self.until_down(current, &retiring, answers).await?;
+        next.edition.0 += 1;
+        Ok(())
     }
 
     async fn publish(&self, store: &Store, catalog: &Catalog, life: Incarnation) -> Outcome<()> {
@@ -231,8 +251,7 @@ impl Services {
         })
     }
 
-    /// Deletes the data of the services that are removed.
-    async fn sweep(&self, before: &Catalog, catalog: &Catalog) -> Outcome<()> {
+    async fn delete_removed_data(&self, before: &Catalog, catalog: &Catalog) -> Outcome<()> {
         let config = self.node.config();
         let has_reverted = reverts::of_catalog(&config) != Revert::default();
         let is_left = |key: &str| is_of_removed_service(key, before, catalog, has_reverted);
@@ -253,6 +272,11 @@ impl Services {
 
         Ok(())
     }
+}
+
+fn units_of(catalog: &Catalog) -> BTreeSet<&String> {
+    let services = catalog.services.iter();
+    services.filter_map(|own| own.spec.unit.as_ref()).collect()
 }
 
 /// Whether the data with this key belongs to a removed service. Usually that holds for all data

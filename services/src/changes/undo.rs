@@ -29,7 +29,7 @@ impl Services {
             // A start that is still under way may be a long recovery.
             let has_failed = |service: &&Service| {
                 !matches!(
-                    world.state_of(service).0,
+                    world.state_of(service).state,
                     ServiceState::Running | ServiceState::Done
                 ) && !world.is_starting(service)
             };

@@ -71,7 +71,7 @@ impl World {
     /// Nothing reports the lacks of such a service until the promotion, so the command names them.
     fn describe_prepared(&self, service: &Service) -> String {
         let name = &service.name;
-        let line = format!("{name} {}", self.state_of(service).1);
+        let line = format!("{name} {}", self.state_of(service).reason);
         let is_prepared = |node: &NodeId| {
             let lack = self.why_not(*node, service);
             matches!(lack, None | Some(Lack::Mount(_) | Lack::After(_)))
@@ -87,7 +87,7 @@ impl World {
     /// Whether a service is ready, and will stay where it is.
     fn has_arrived(&self, service: &Service) -> bool {
         let is_up = if self.catalog.maintained.contains(&service.group) {
-            self.state_of(service).1 == Reason::Maintained
+            self.state_of(service).reason == Reason::Maintained
         } else {
             let addresses = self
                 .live(&service.group)

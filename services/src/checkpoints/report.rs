@@ -18,7 +18,7 @@ impl World {
             Some(Problem::new(ProblemCode::ServiceDown, what, action).of_service(&service.name))
         };
 
-        match (status.state, self.state_of(service).1) {
+        match (status.state, self.state_of(service).reason) {
             (ServiceState::Done, _) if service.spec.keep.is_none() => down(
                 format!("service {name} has exited with code 0, so its clients get no answer"),
                 format!("run 'pulsar ha start {name} --anew', or remove it"),

@@ -4,7 +4,7 @@
 use super::ServiceState;
 use crate::catalog::Edition;
 use crate::name::Name;
-use crate::reason::Reason;
+use crate::reason::{ExplainedState, Reason};
 use reports::status::MemberStanding;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -87,25 +87,31 @@ pub struct Roster {
     pub differs: Option<u64>,
 }
 
+/// A troupe's refusal of a new program, in words for the administrator.
+pub(crate) struct RefusedProgram {
+    pub what: String,
+    pub advice: String,
+}
+
 impl Roster {
     /// The state of a leader that serves calls.
-    pub(crate) fn state(&self) -> (ServiceState, Reason) {
+    pub(crate) fn state(&self) -> ExplainedState {
         match self {
             Roster {
                 is_stuck: true,
                 failure: Some(why),
                 ..
-            } => (ServiceState::Stuck, Reason::NoMembers(why.clone())),
+            } => ExplainedState::new(ServiceState::Stuck, Reason::NoMembers(why.clone())),
             Roster {
                 has_majority: false,
                 ..
-            } => (ServiceState::Starting, Reason::NoMajority),
-            _ => (ServiceState::Running, Reason::None),
+            } => ExplainedState::new(ServiceState::Starting, Reason::NoMajority),
+            _ => ExplainedState::new(ServiceState::Running, Reason::None),
         }
     }
 
     /// Says why a troupe has refused this edition of its program, and what helps.
-    pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<(String, String)> {
+    pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<RefusedProgram> {
         let (_, why) = self
             .refused
             .as_ref()
@@ -117,10 +123,10 @@ impl Roster {
         } else {
             format!("'pulsar troupe logs {name}' shows its output")
         };
-        Some((
-            format!("troupe {name} keeps its old program, because the new one {why}"),
+        Some(RefusedProgram {
+            what: format!("troupe {name} keeps its old program, because the new one {why}"),
             advice,
-        ))
+        })
     }
 
     /// The roster without the figures that change with each call.

@@ -10,7 +10,7 @@ use crate::changes::edit::Change;
 use crate::changes::wait::SLACK;
 use crate::messages::ServiceState;
 use crate::name::Name;
-use crate::reason::Reason;
+use crate::reason::{ExplainedState, Reason};
 use crate::world::lack::Lack;
 use cluster::NodeId;
 use failure::{Failure, Outcome};
@@ -119,7 +119,7 @@ impl Services {
             // A slow start must continue.
             let is_down = !world.is_starting(service)
                 && matches!(
-                    world.state_of(service).0,
+                    world.state_of(service).state,
                     ServiceState::Failing | ServiceState::Stuck
                 );
             if let Some(service) = catalog
@@ -247,7 +247,7 @@ impl Services {
             catalog.maintained.insert(group.clone());
             // A service that fails everywhere would otherwise wait for its next attempt.
             let is_failing = |own: &&Service| {
-                world.state_of(own).0 == ServiceState::Failing && !world.is_starting(own)
+                world.state_of(own).state == ServiceState::Failing && !world.is_starting(own)
             };
             for failing in world.catalog.active(group).filter(is_failing) {
                 if let Some(service) = catalog.get_mut(&failing.name) {
@@ -325,7 +325,7 @@ impl Services {
             }
 
             if world.state_of(find(&world.catalog, &own)?)
-                == (ServiceState::Waiting, Reason::Maintained)
+                == ExplainedState::new(ServiceState::Waiting, Reason::Maintained)
             {
                 return Err(Failure::new(format!(
                     "service {own} is in maintenance, and its program is yours; reload it by hand"

@@ -76,7 +76,7 @@ impl World {
                     ),
                 ))
             }
-            (ServiceState::Running, _) if self.state_of(service).1 == Reason::HeldUp => {
+            (ServiceState::Running, _) if self.state_of(service).reason == Reason::HeldUp => {
                 let action = "fix the other problems of 'pulsar status'; a restart cannot help";
                 Some(
                     Problem::new(ProblemCode::ServiceFailing, what, action)

@@ -8,7 +8,7 @@ use crate::catalog::kind::GroupKind;
 use crate::catalog::{Catalog, Edition, Service};
 use crate::changes::edit::Change;
 use crate::messages::ServiceState;
-use crate::messages::figures::Roster;
+use crate::messages::figures::{RefusedProgram, Roster};
 use crate::name::Name;
 use crate::spec::{Kind, Spec};
 use crate::world::World;
@@ -40,7 +40,8 @@ fn set_command(catalog: &mut Catalog, name: &Name, command: &[String]) {
 impl World {
     /// Says why a troupe has refused the program that the catalog names.
     pub(crate) fn refusal(&self, leader: &Service) -> Option<String> {
-        let (what, advice) = self.roster(leader)?.refusal(&leader.name, leader.edition)?;
+        let RefusedProgram { what, advice } =
+            self.roster(leader)?.refusal(&leader.name, leader.edition)?;
         Some(format!("{what}; {advice}"))
     }
 }

@@ -3,7 +3,7 @@
 use crate::catalog::Service;
 use crate::catalog::kind::GroupKind;
 use crate::messages::ServiceState;
-use crate::messages::figures::Roster;
+use crate::messages::figures::{RefusedProgram, Roster};
 use crate::reason::Reason;
 use crate::spec::troupes::LOG_BYTES;
 use crate::world::World;
@@ -152,7 +152,7 @@ impl World {
                     },
                 ),
             ) => {
-                let (what, advice) = roster.refusal(name, *edition)?;
+                let RefusedProgram { what, advice } = roster.refusal(name, *edition)?;
                 diverging(what, format!("apply the old command again; {advice}"))
             }
             (
@@ -191,7 +191,7 @@ impl World {
         let why = match (
             standing,
             roster.and_then(|roster| roster.failure.as_ref()),
-            self.state_of(part).1,
+            self.state_of(part).reason,
         ) {
             (MemberStanding::Absent, _, Reason::None) => "does not answer".into(),
             (MemberStanding::Absent, _, reason) => reason.to_string(),

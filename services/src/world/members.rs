@@ -9,6 +9,13 @@ use crate::name::Name;
 use cluster::NodeId;
 use std::time::Duration;
 
+/// A node whose death has freed a member's resource group.
+pub(super) struct AwaitedNode {
+    pub node: NodeId,
+    /// How long the other nodes leave the group to it.
+    pub time: Duration,
+}
+
 impl World {
     /// The other members of a troupe that run on this node, or under its label.
     pub(crate) fn rivals<'a>(
@@ -42,17 +49,12 @@ impl World {
             .is_some_and(|own| self.rivals(node, own).any(|other| other.name < own.name))
     }
 
-    /// The node whose death has freed a member's resource group, and how long the other nodes leave
-    /// the group to it.
-    pub(crate) fn awaited(&self, group: &Name) -> Option<(NodeId, Duration)> {
+    /// The node to which the others leave a member's resource group for now.
+    pub(super) fn awaited(&self, group: &Name) -> Option<AwaitedNode> {
         let time = self.catalog.get(group)?.as_member()?.replace_after;
-        Some((
-            self.records
-                .get(group)
-                .filter(|record| record.mark != Mark::Released)?
-                .node()?,
-            time,
-        ))
+        let record = self.records.get(group)?;
+        let node = record.node()?;
+        (record.mark != Mark::Released).then_some(AwaitedNode { node, time })
     }
 
     pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {

@@ -72,7 +72,7 @@ impl World {
             let chosen = order
                 .and_then(|order| order.to)
                 .or(self.origin(group))
-                .or(self.awaited(group).map(|(last, _)| last));
+                .or(self.awaited(group).map(|awaited| awaited.node));
             let is_left = order.is_some() && record.and_then(|record| record.node()) == Some(node);
             let sure = Reverse(self.reach(node, group, |effect| effect != Effect::Doubt));
             (
@@ -113,7 +113,7 @@ impl World {
         );
         free.sort_by_key(|group| {
             self.awaited(group)
-                .is_none_or(|(last, _)| !self.offers.contains_key(&last))
+                .is_none_or(|awaited| !self.offers.contains_key(&awaited.node))
         });
 
         for group in free {
@@ -131,8 +131,8 @@ impl World {
 
             let respite = self
                 .awaited(group)
-                .filter(|(last, _)| *last != node)
-                .map_or(Duration::ZERO, |(_, time)| time);
+                .filter(|awaited| awaited.node != node)
+                .map_or(Duration::ZERO, |awaited| awaited.time);
             *loads.entry(*best).or_default() += 1;
 
             let rank = (0..)
@@ -802,7 +802,7 @@ pub(crate) mod tests {
         );
 
         world.offers.get_mut(&NodeId(1)).unwrap().means.has_systemd = true;
-        let (_, reason) = world.state_of(&world.catalog.services[0]);
+        let reason = world.state_of(&world.catalog.services[0]).reason;
         assert_eq!(reason.to_string(), "cannot start: n2 runs its unit");
     }
 

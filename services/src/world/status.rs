@@ -5,7 +5,7 @@ use super::{Record, World};
 use crate::catalog::{Home, Service};
 use crate::messages::ServiceState;
 use crate::name::Name;
-use crate::reason::Reason;
+use crate::reason::{ExplainedState, Reason};
 use cluster::NodeId;
 use cluster::config::Role;
 use reports::status::{Problem, ProblemCode, ServiceStatus, node_name};
@@ -43,7 +43,7 @@ impl World {
 
     pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
         let record = self.records.get(&service.group);
-        let (state, reason) = self.state_of(service);
+        let ExplainedState { state, reason } = self.state_of(service);
         let awaits_promotion = matches!(reason, Reason::AwaitsPromotion(_));
         // The next owner has the lock before its term begins, and its term before it acts.
         let owner = self
@@ -159,11 +159,10 @@ impl World {
     }
 
     pub(crate) fn awaits_promotion(&self, service: &Service) -> bool {
-        matches!(self.state_of(service).1, Reason::AwaitsPromotion(_))
+        matches!(self.state_of(service).reason, Reason::AwaitsPromotion(_))
     }
 
-    /// The state of a service, and its reason.
-    pub(crate) fn state_of(&self, service: &Service) -> (ServiceState, Reason) {
+    pub(crate) fn state_of(&self, service: &Service) -> ExplainedState {
         let member = self
             .live(&service.group)
             .and_then(|record| record.progress.members.get(&service.name));
@@ -177,23 +176,23 @@ impl World {
             && !is_retiring
             && let Some(fs) = self.awaited_replica(service)
         {
-            return (ServiceState::Waiting, Reason::AwaitsPromotion(fs.into()));
+            return ExplainedState::new(ServiceState::Waiting, Reason::AwaitsPromotion(fs.into()));
         }
 
         match (member, self.failure_of(service), stopped) {
             (Some(member), ..)
                 if member.runs.is_some() && member.state != ServiceState::Starting =>
             {
-                (member.state, member.reason.clone())
+                ExplainedState::new(member.state, member.reason.clone())
             }
             (.., Some(stopped)) if *stopped == service.name => {
-                (ServiceState::Stopped, Reason::None)
+                ExplainedState::new(ServiceState::Stopped, Reason::None)
             }
-            (.., Some(stopped)) => (
+            (.., Some(stopped)) => ExplainedState::new(
                 ServiceState::Stopped,
                 Reason::Follows(format!("{stopped}, which is stopped")),
             ),
-            _ if is_retiring => (ServiceState::Waiting, Reason::Retiring),
+            _ if is_retiring => ExplainedState::new(ServiceState::Waiting, Reason::Retiring),
             _ if self.holder(&service.group).is_none()
                 && self
                     .offers
@@ -208,22 +207,24 @@ impl World {
                     .keys()
                     .any(|node| matches!(self.why_not(*node, first), Some(Lack::Library(_))))
                 {
-                    (ServiceState::Stuck, Reason::CannotRestore(why))
+                    ExplainedState::new(ServiceState::Stuck, Reason::CannotRestore(why))
                 } else {
-                    (ServiceState::Waiting, Reason::NoNode(why))
+                    ExplainedState::new(ServiceState::Waiting, Reason::NoNode(why))
                 }
             }
             (_, Some(failure @ Reason::CannotRestore(_)), _)
                 if self.has_failed_everywhere(&service.group) =>
             {
-                (ServiceState::Stuck, failure)
+                ExplainedState::new(ServiceState::Stuck, failure)
             }
             (Some(member), ..) if member.reason == Reason::Maintained => {
-                (member.state, Reason::Maintained)
+                ExplainedState::new(member.state, Reason::Maintained)
             }
-            (_, Some(failure), _) => (ServiceState::Failing, failure),
-            (Some(member), ..) => (member.state, member.reason.clone()),
-            (None, ..) => (ServiceState::Waiting, self.reason_without_owner(service)),
+            (_, Some(failure), _) => ExplainedState::new(ServiceState::Failing, failure),
+            (Some(member), ..) => ExplainedState::new(member.state, member.reason.clone()),
+            (None, ..) => {
+                ExplainedState::new(ServiceState::Waiting, self.reason_without_owner(service))
+            }
         }
     }
 
