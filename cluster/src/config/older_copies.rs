@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 /// A whole copy of unknown age counts as the oldest possible one.
 const UNKNOWN_AGE: Epoch = Epoch(1);
+/// The `since` of a copy that needs a full resync. It says nothing about the copy's age.
+const BEFORE_ALL_WRITES: Epoch = Epoch(0);
 
 /// The section of the configuration for the copies that need a full resync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,16 +59,14 @@ impl Config {
     /// `--accept-loss` could not continue with it.
     #[must_use]
     pub fn age_of_older_copy(&self, mirror: MirrorId, copy: &Member) -> Option<Epoch> {
-        let since = outdated_since(copy.state)?;
-        if since > Epoch(0) {
-            return Some(since);
+        match NeededResync::of(copy.state)? {
+            NeededResync::Since(age) => Some(age),
+            NeededResync::Full if self.rollbacks.is_filled(mirror, copy.disk) => {
+                let age = self.older_copies.ages.get(&(mirror, copy.disk));
+                Some(age.copied().unwrap_or(UNKNOWN_AGE))
+            }
+            NeededResync::Full => None,
         }
-        if !self.rollbacks.is_filled(mirror, copy.disk) {
-            return None;
-        }
-
-        let age = self.older_copies.ages.get(&(mirror, copy.disk));
-        Some(age.copied().unwrap_or(UNKNOWN_AGE))
     }
 
     /// Whether a mirror of a file system has an outdated copy that could take over.
@@ -114,14 +114,15 @@ impl Config {
         for mirror in Vec::from_iter(self.mirrors.keys().copied()) {
             if let Some(since) = self.state_of((mirror, disk)).and_then(outdated_since) {
                 self.note_age(mirror, disk, since);
-                self.set_state(mirror, disk, MemberState::Stale { since: Epoch(0) });
+                let since = BEFORE_ALL_WRITES;
+                self.set_state(mirror, disk, MemberState::Stale { since });
             }
         }
     }
 
     /// Records the age of a copy that is about to get a full resync.
     pub(super) fn note_age(&mut self, mirror: MirrorId, disk: DiskId, age: Epoch) {
-        if age > Epoch(0) {
+        if age != BEFORE_ALL_WRITES {
             self.older_copies.ages.insert((mirror, disk), age);
         }
     }
@@ -155,8 +156,27 @@ fn outdated_since(state: MemberState) -> Option<Epoch> {
     }
 }
 
+/// The resync that an outdated copy needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NeededResync {
+    /// It copies the writes after this epoch.
+    Since(Epoch),
+    /// It copies all blocks.
+    Full,
+}
+
+impl NeededResync {
+    /// `None` for a copy that is in sync.
+    fn of(state: MemberState) -> Option<NeededResync> {
+        Some(match outdated_since(state)? {
+            BEFORE_ALL_WRITES => NeededResync::Full,
+            since => NeededResync::Since(since),
+        })
+    }
+}
+
 fn needs_full_resync(state: MemberState) -> bool {
-    outdated_since(state) == Some(Epoch(0))
+    NeededResync::of(state) == Some(NeededResync::Full)
 }
 
 #[cfg(test)]
