@@ -1,26 +1,26 @@
 //! `daemon`: `pulsard`, the shell of a [`node::Node`]. It has the sockets, files, processes and
 //! FUSE mounts.
 //!
-//! The modules import each other without a circle. From the top:
+//! The modules import each other without a circle, and `tidy` checks that. From the top:
 //!
 //! - `life` starts and stops the parts in their order.
-//! - `dispatch` answers the commands, and `monitor` serves the status page and the metrics.
-//! - [`transfer`] sends streams and runs the replications.
-//! - [`commands`] holds the parts, and does the work that needs several of them.
+//! - `dispatch` answers the commands. `status_server` serves the status page, the metrics, and
+//!   `pulsar status` for ordinary users.
+//! - [`transfer`] sends streams and runs the replications to a second site.
+//! - [`commands`] holds the parts, and does the work that needs several of them. `status` adds this
+//!   machine's facts to the node's, with `fullness` and `quotas`.
 //! - `programs` names the busiest programs for `pulsar top`.
 //! - [`mounts`] serves the mounts and lets them outlive the daemon. [`disks`] opens the devices.
 //! - [`volumes`] starts the driver for Docker and Kubernetes. `units` restarts the systemd units
 //!   whose programs a loss has blocked.
-//! - [`history`] records the commands and the problems. `charts` samples the load and the space.
-//! - `problem_events` turns problems into events, `alerts` sends them, and `hooks` runs programs.
-//!   `crashes` notes a daemon that keeps crashing.
-//! - `small_files` saves the files of the state directory.
+//! - [`monitoring`] has the events of problems, the hooks, the alerts, the history and the charts.
+//! - `crashes` notes a daemon that keeps crashing. [`memory`] watches the machine's memory.
+//! - `small_files` saves the files of the state directory, also while the system disk is full,
+//!   fails or hangs.
 //! - [`control`] is the protocol between the commands and the daemon, with the types of its orders.
 //! - [`settings`] reads and edits this node's settings.
 
 pub mod address;
-mod alerts;
-mod charts;
 pub mod clones;
 mod cold_start;
 pub mod commands;
@@ -32,14 +32,11 @@ pub mod disks;
 mod dispatch;
 mod fullness;
 mod hardware;
-pub mod history;
-mod hooks;
 pub mod host;
 mod life;
 pub mod memory;
-mod monitor;
+pub mod monitoring;
 pub mod mounts;
-mod problem_events;
 pub mod process;
 mod programs;
 mod quotas;
@@ -47,6 +44,7 @@ pub mod rates;
 pub mod settings;
 mod small_files;
 mod status;
+mod status_server;
 mod stuck;
 mod system_disk;
 mod timeouts;

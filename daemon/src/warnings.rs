@@ -1,7 +1,7 @@
 //! Finds mistakes in a node's setup that do not stop its daemon. The daemon reports them as events
 //! when it starts.
 
-use crate::hooks;
+use crate::monitoring::hooks;
 use crate::settings::Settings;
 use consensus::shell::state;
 use reports::size::human;

@@ -11,13 +11,13 @@ pub mod whereabouts;
 
 pub(crate) use volumes::Volumes;
 
-use crate::alerts::Alerts;
-use crate::charts::Charts;
 use crate::disks::ssds::Ssds;
 use crate::fullness::SnapshotSpace;
-use crate::history::History;
+use crate::monitoring::alerts::Alerts;
+use crate::monitoring::charts::Charts;
+use crate::monitoring::history::History;
+use crate::monitoring::problem_events::ProblemEvents;
 use crate::mounts::Mounts;
-use crate::problem_events::ProblemEvents;
 use crate::programs::Viewers;
 use crate::quotas::Quotas;
 use consensus::shell::launch::Running;

@@ -3,8 +3,6 @@
 
 use super::{Daemon, POLL, Signals, log};
 use crate::address::has_address;
-use crate::alerts::Alerts;
-use crate::charts::Charts;
 use crate::cold_start::RunNoteFile;
 use crate::commands::{Commands, Volumes, consent};
 use crate::control::server::Server;
@@ -12,22 +10,25 @@ use crate::disks::open::{Opened, open_all};
 use crate::disks::ssds::Ssds;
 use crate::disks::{backing, labels};
 use crate::fullness::SnapshotSpace;
-use crate::history::History;
-use crate::hooks::HookTroubles;
 use crate::host::Machine;
+use crate::monitoring::alerts::Alerts;
+use crate::monitoring::charts::Charts;
+use crate::monitoring::history::History;
+use crate::monitoring::hooks;
+use crate::monitoring::hooks::HookTroubles;
+use crate::monitoring::problem_events::ProblemEvents;
 use crate::mounts::keep::descriptors::Named;
 use crate::mounts::keep::fd_keeper::FdKeepers;
 use crate::mounts::keep::restart::{Handed, Inherited};
 use crate::mounts::keep::state_files::StateFiles;
 use crate::mounts::keep::{killed, loss_notes};
 use crate::mounts::{Held, Mounts};
-use crate::problem_events::ProblemEvents;
 use crate::process::{Process, daemon_of, is_started_by_systemd, pid_files};
 use crate::programs::Viewers;
 use crate::quotas::Quotas;
 use crate::settings::Settings;
 use crate::small_files::SmallFiles;
-use crate::{crashes, hooks, monitor, system_disk, units, warnings};
+use crate::{crashes, status_server, system_disk, units, warnings};
 use cluster::Cluster;
 use cluster::shell::tally;
 use consensus::shell::WriteFailure;
@@ -202,7 +203,7 @@ async fn refuse_older_cluster(state: &StateDir, listen: SocketAddr) -> Outcome<(
 fn start_monitoring(commands: &Arc<Commands>, settings: &Settings) {
     commands.node.spawn(commands.history.clone().keep());
     commands.node.spawn(commands.charts.clone().keep());
-    monitor::start(commands, settings);
+    status_server::start(commands, settings);
 }
 
 /// Starts the tasks that follow the cluster's configuration.

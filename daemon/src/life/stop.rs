@@ -2,7 +2,7 @@
 //! waits as long as this node's writes advance.
 
 use super::{Cause, Daemon, POLL, STOP_TIME_MAX};
-use crate::hooks;
+use crate::monitoring::hooks;
 use crate::mounts::keep::loss_notes;
 use crate::process::{pid_files, touch_pid_files};
 use crate::settings::Settings;

@@ -98,7 +98,7 @@ fn problem_codes_stay() {
 #[test]
 fn routes_stay() {
     const SERVERS: [(&str, &str); 3] = [
-        ("status page", "daemon/src/monitor/mod.rs"),
+        ("status page", "daemon/src/status_server/mod.rs"),
         ("Docker", "volumes/src/docker"),
         ("kubelet", "volumes/src/kubernetes"),
     ];
@@ -123,7 +123,7 @@ fn environment_variables_stay() {
     // The first place that fits says who uses the variable.
     const USERS: [(&str, &str); 5] = [
         ("a rehearsal gets", "services/src/programs/shell/rehearse"),
-        ("a hook gets", "daemon/src/hooks"),
+        ("a hook gets", "daemon/src/monitoring/hooks"),
         ("a service gets", "services/src/programs/shell/launch"),
         ("a service gets", "services/src/programs/shell/program"),
         ("pulsar uses", ""),

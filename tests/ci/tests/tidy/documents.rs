@@ -187,7 +187,7 @@ fn functions_that_documents_name_exist() {
         })
         .collect();
     let metrics: String = sources()
-        .filter(|(name, _)| name.starts_with("daemon/src/monitor/metrics"))
+        .filter(|(name, _)| name.starts_with("daemon/src/status_server/metrics"))
         .map(|(_, text)| text)
         .collect();
 

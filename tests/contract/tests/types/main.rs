@@ -91,7 +91,9 @@ fn spelled_keys(source: &Source) -> Vec<String> {
             continue;
         }
         let depth = if path[0] == "tools" { 3 } else { 2 };
-        let part = path[..depth.min(path.len())].join("::");
+        // This folder only groups parts of the daemon.
+        let names = path.iter().filter(|name| *name != "monitoring");
+        let part = Vec::from_iter(names.take(depth).cloned()).join("::");
         for key in &module.spelled_keys {
             facts.push(format!("{part} {key:?}"));
         }

@@ -9,7 +9,7 @@
 use super::command_line;
 use crate::cli::DaemonChoice;
 use clap::{ArgMatches, Command, FromArgMatches};
-use daemon::history::spool::{Spool, SpoolFile, SpooledCommand};
+use daemon::monitoring::history::spool::{Spool, SpoolFile, SpooledCommand};
 use daemon::settings::Settings;
 use reports::names::show_name;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};

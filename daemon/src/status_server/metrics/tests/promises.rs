@@ -1,7 +1,7 @@
 //! Compares the metrics with their list in `tests/contract`.
 
-use crate::monitor::metrics::{of_quota_counts, of_quotas, render};
 use crate::quotas::QuotaCount;
+use crate::status_server::metrics::{of_quota_counts, of_quotas, render};
 use cluster::config::Class;
 use cluster::shell::meter::Reading;
 use contract::source;
@@ -142,7 +142,7 @@ fn metrics_stay() {
 fn the_full_page_has_each_metric() {
     let page = full_page();
     let files = source::product();
-    let literals = Vec::from_iter(source::literals(&files, "daemon/src/monitor"));
+    let literals = Vec::from_iter(source::literals(&files, "daemon/src/status_server"));
 
     let mut names = Vec::new();
     for pair in literals.windows(2) {

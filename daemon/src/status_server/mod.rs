@@ -90,7 +90,7 @@ enum Reader {
     Remote,
 }
 
-struct Monitor {
+struct StatusServer {
     commands: Arc<Commands>,
     last: Mutex<Option<Arc<Snapshot>>>,
     owners: Owners,
@@ -101,7 +101,7 @@ struct Monitor {
 /// Serves readers until the node stops.
 pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
     let node = &commands.node;
-    let monitor = Arc::new(Monitor {
+    let status_server = Arc::new(StatusServer {
         commands: commands.clone(),
         last: Mutex::default(),
         owners: Owners::default(),
@@ -109,8 +109,8 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
     });
     match Server::bind_public(&settings.control) {
         Ok(server) => {
-            let monitor = monitor.clone();
-            node.spawn(async move { server.run(monitor).await });
+            let status_server = status_server.clone();
+            node.spawn(async move { server.run(status_server).await });
         }
         Err(e) => node.events().add(
             Kind::Daemon,
@@ -125,13 +125,13 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
         Some(Http::Off) => return,
     };
     node.spawn(async move {
-        let node = &monitor.commands.node;
+        let node = &status_server.commands.node;
         let (address, listener) = listen(node, wanted.as_deref()).await;
         let page = format!("http://{address}/");
         node.set_page(page.clone());
         node.events()
             .add(Kind::Daemon, false, format!("the status page is at {page}"));
-        http::serve(listener, address.ip().is_loopback(), monitor).await;
+        http::serve(listener, address.ip().is_loopback(), status_server).await;
     });
 }
 
@@ -174,7 +174,7 @@ async fn bind(wanted: Option<&str>) -> Result<(SocketAddr, TcpListener), String>
     bound.map_err(|error| format!("{error}; free the address, or change the setting 'http'"))
 }
 
-impl Monitor {
+impl StatusServer {
     async fn snapshot(&self) -> serde_json::Result<Arc<Snapshot>> {
         let node = &self.commands.node;
         let mut last = self.last.lock().await;
@@ -299,7 +299,7 @@ impl Monitor {
     }
 }
 
-impl Handler for Monitor {
+impl Handler for StatusServer {
     fn handle(
         self: Arc<Self>,
         request: Request,

@@ -1,7 +1,7 @@
 //! A read-only HTTP server, with one request for each connection. It limits the number, size and
 //! duration of requests.
 
-use super::{Monitor, Reader};
+use super::{Reader, StatusServer};
 use crate::connection_limit::{ConnectionLimit, Ticket};
 use bytes::BytesMut;
 use services::http::{self, Head};
@@ -51,7 +51,7 @@ struct Wanted {
 }
 
 /// Serves until the future is dropped. `local` says that the listener is for this machine only.
-pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monitor>) {
+pub(super) async fn serve(listener: TcpListener, local: bool, status_server: Arc<StatusServer>) {
     let mut connections = JoinSet::new();
     let mut connection_limit = ConnectionLimit::new(CONNECTIONS_MAX);
     loop {
@@ -61,7 +61,7 @@ pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monit
                 let ticket = connection_limit.take().await;
                 connections.spawn(timeout(
                     CONNECTION_TIME_MAX,
-                    answer(stream, ticket, local, monitor.clone()),
+                    answer(stream, ticket, local, status_server.clone()),
                 ));
             }
             Err(e) => {
@@ -76,7 +76,7 @@ async fn answer(
     mut stream: TcpStream,
     mut ticket: Ticket,
     local: bool,
-    monitor: Arc<Monitor>,
+    status_server: Arc<StatusServer>,
 ) -> io::Result<()> {
     let mut input = BytesMut::with_capacity(HEAD_BYTES_MAX);
     let Some(wanted) = ticket
@@ -89,7 +89,7 @@ async fn answer(
     let found = match wanted {
         Ok(wanted) => {
             let reader = reader_of(&wanted, stream.peer_addr()?.ip(), stream.local_addr()?.ip());
-            monitor.get(&wanted.path, reader).await.ok_or(UNKNOWN)
+            status_server.get(&wanted.path, reader).await.ok_or(UNKNOWN)
         }
         Err(refusal) => Err(refusal),
     };
