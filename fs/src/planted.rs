@@ -12,7 +12,7 @@ pub(crate) enum Bug {
     CollectorFrees,
     RemovedOwnsNothing,
     OldView,
-    RepairIgnoresHistory,
+    RepairIgnoresArchive,
     PointerBeforeRelease,
     FreeBeforeReturn,
     OverwriteIgnoresReturn,

@@ -19,7 +19,7 @@ pub use space::Held;
 
 use crate::error::FsError;
 use crate::ops::{FileSystem, SnapshotView, load_even_removed};
-use crate::store::history::{History, LATE_COPY, OldContents, Record, RepairMark};
+use crate::store::archive::{Archive, LATE_COPY, OldContents, Record, RepairMark};
 use crate::store::inode::{Age, Ino, LOST_PAST, place_in};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{Frozen, SnapshotBlocks};
@@ -68,7 +68,7 @@ impl FileSystem {
 
     /// Fails between a revert and the end of its repair. A changed block may have no record then,
     /// so a comparison would take it for unchanged.
-    pub(crate) fn require_true_histories(&self) -> Result<(), FsError> {
+    pub(crate) fn require_true_archives(&self) -> Result<(), FsError> {
         if self.disk().awaits_repair() {
             return Err(FsError::Invalid(AWAITS_REPAIR));
         }
@@ -88,20 +88,20 @@ impl FileSystem {
     }
 }
 
-/// Reads some inodes and the roots of their histories, in two passes.
+/// Reads some inodes and the roots of their archives, in two passes.
 async fn preload_roots(stored: &Frozen, inodes: &[Ino]) {
     let own = inodes.iter().map(|ino| (ino.object(), ino.block()));
     stored.load(own.collect()).await;
     let root = |ino: &Ino| {
         Some((
             ino.object(),
-            Age::of(&stored.try_read(ino.object(), ino.block())?).history?,
+            Age::of(&stored.try_read(ino.object(), ino.block())?).archive?,
         ))
     };
     stored.load(inodes.iter().filter_map(root).collect()).await;
 }
 
-/// A disk without tokens that has read some inodes and the roots of their histories.
+/// A disk without tokens that has read some inodes and the roots of their archives.
 pub(crate) async fn preloaded(disk: Arc<dyn Disk>, inodes: &[Ino]) -> Frozen {
     let stored = Frozen::new(disk);
     preload_roots(&stored, inodes).await;
@@ -126,7 +126,7 @@ impl Frozen {
         Frozen::showing(disk, Box::new(blocks))
     }
 
-    /// Like `as_of`, for the repair of the histories. That must not depend on a lapse, which ends
+    /// Like `as_of`, for the repair of the archives. That must not depend on a lapse, which ends
     /// if the cluster finds a proof.
     pub(crate) fn despite_lapses(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
         let blocks = AsOf {
@@ -194,7 +194,7 @@ impl AsOf {
         }
     }
 
-    /// Finds the copies of an inode's blocks. A damaged or changing history hides them.
+    /// Finds the copies of an inode's blocks. A damaged or changing archive hides them.
     async fn places(
         &self,
         source: Source<'_>,
@@ -202,8 +202,8 @@ impl AsOf {
         blocks: &[BlockNo],
     ) -> Read<Vec<Option<OldContents>>> {
         let found = async {
-            match History::of(source, &load_even_removed(source, ino).await?).await? {
-                Some(history) => history.copies(source, blocks, self.snapshot.number).await,
+            match Archive::of(source, &load_even_removed(source, ino).await?).await? {
+                Some(archive) => archive.copies(source, blocks, self.snapshot.number).await,
                 None => Ok(Vec::new()),
             }
         };
@@ -216,17 +216,17 @@ impl AsOf {
     }
 
     /// Whether an inode that has moved lay outside the scope at the snapshot point. That is the
-    /// only reason besides damage for which its history can lack the snapshot's version.
+    /// only reason besides damage for which its archive can lack the snapshot's version.
     async fn was_outside(&self, ino: Ino) -> Read<bool> {
         let _tokens = self.disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(&*self.disk);
         let judge = async {
             let inode = load_even_removed(source, ino).await?;
             let mut may_have_had_it = inode.flags & LOST_PAST != 0;
-            if let Some(history) = History::of(source, &inode).await? {
+            if let Some(archive) = Archive::of(source, &inode).await? {
                 let mut note =
                     |record: Record| may_have_had_it |= record.serves(self.snapshot.number);
-                history
+                archive
                     .visit(source, RepairMark::keys(ino), &mut note)
                     .await?;
             }

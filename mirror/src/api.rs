@@ -57,7 +57,7 @@ pub enum Kind {
     /// An extended attribute's value, or an overflow of parent records.
     Attribute = 6,
     /// A node of the tree that lists an inode's blocks in snapshots.
-    History = 7,
+    Archive = 7,
     /// A copy of an overwritten block, for snapshots.
     Kept = 8,
     /// An inode that only snapshots need.
@@ -67,7 +67,17 @@ pub enum Kind {
 impl Kind {
     /// Whether [`Mirrors::newer`] lists such blocks.
     pub fn is_tracked(self) -> bool {
-        matches!(self, Kind::Inode | Kind::History | Kind::Removed)
+        matches!(self, Kind::Inode | Kind::Archive | Kind::Removed)
+    }
+}
+
+/// The word that `pulsar dump` prints.
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Kind::Archive => f.write_str("History"),
+            _ => write!(f, "{self:?}"),
+        }
     }
 }
 

@@ -744,7 +744,7 @@ impl Kind {
             4 => Kind::Extents,
             5 => Kind::Data,
             6 => Kind::Attribute,
-            7 => Kind::History,
+            7 => Kind::Archive,
             8 => Kind::Kept,
             9 => Kind::Removed,
             _ => return None,

@@ -273,7 +273,7 @@ fn is_current(snapshot: &Snapshot, target: &TargetReport) -> bool {
 
 impl Runner<'_> {
     /// Whether damage or a repair may have hurt a file that a torn copy has. The comparison that
-    /// mends such a copy skips the history since its last run, which has the marks of repairs.
+    /// mends such a copy skips the archive since its last run, which has the marks of repairs.
     async fn skips_damage(&self, report: &TargetReport) -> bool {
         let all = self.fs.snapshots();
         let name_of = |id: Option<&SnapshotId>| {

@@ -13,9 +13,9 @@ use crate::ops::{
 };
 use crate::quota::crossing::Crossings;
 use crate::snapshot::REQUEST_INODES;
+use crate::store::archive::Record;
 use crate::store::continuity::Continuity;
 use crate::store::extent::Run;
-use crate::store::history::Record;
 use crate::store::inode::{FileKind, Ino};
 use crate::store::transaction::Source;
 use crate::transfer::record::Path;

@@ -1,13 +1,13 @@
 //! Finds the blocks in which a file differs from its version in a snapshot. It reads no data:
-//! extents and the history tell.
+//! extents and the archive tell.
 //!
 //! Invariant: a block that the snapshot has lost fails the file before anything changes it.
 
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use crate::snapshot::visit_newer;
+use crate::store::archive::{Archive, ArchivePlace, Record, mark};
 use crate::store::extent::{self, Run};
-use crate::store::history::{History, HistoryPlace, Record, mark};
 use crate::store::inode::{Body, FileKind, Inode, RETURNED};
 use crate::store::transaction::Source;
 use cluster::BLOCK_SIZE;
@@ -66,7 +66,7 @@ async fn runs_of(source: Source<'_>, file: &Inode) -> Result<Vec<Run>> {
 pub(super) struct Old<'a> {
     inode: &'a Inode,
     snapshot: SnapshotPoint,
-    /// The snapshot's counter. Older leaves of the history have none of its records.
+    /// The snapshot's counter. Older leaves of the archive have none of its records.
     counter: u64,
     runs: Vec<Run>,
 }
@@ -124,7 +124,7 @@ impl<'a> Old<'a> {
     }
 
     /// Fails unless each block has a copy, the mark of a return, or a tag from before the snapshot.
-    /// A history that has lost a block or a record cannot tell that by itself.
+    /// An archive that has lost a block or a record cannot tell that by itself.
     async fn require_all_blocks(&self, source: Source<'_>, kept: &[Record]) -> Result<()> {
         let disk = source.underlying();
         // The tags must show this node's own changes.
@@ -139,7 +139,7 @@ impl<'a> Old<'a> {
         let mut marks = BTreeSet::new();
         for record in kept {
             let blocks = record.blocks.blocks();
-            if record.place == HistoryPlace::Returned {
+            if record.place == ArchivePlace::Returned {
                 let mark = mark(self.inode.generation, record.first);
                 marks.extend(blocks.map(|block| (block, mark)));
             } else {
@@ -198,13 +198,13 @@ impl<'a> Old<'a> {
         let mut returned = Vec::new();
         let mut has_losses = false;
         let mut shared = 0;
-        if let Some(history) = History::of(source, now).await? {
+        if let Some(archive) = Archive::of(source, now).await? {
             let mut note =
                 |record: Record| match (record.kind, record.place, record.serves(self.snapshot)) {
-                    (Kind::Data, HistoryPlace::Copy(_), true) => overwritten.push(record),
-                    (_, HistoryPlace::Lost, true) => has_losses = true,
-                    (_, HistoryPlace::Returned, true) => returned.push(record),
-                    (_, HistoryPlace::Returned, false) => shared += u64::from(record.blocks.len),
+                    (Kind::Data, ArchivePlace::Copy(_), true) => overwritten.push(record),
+                    (_, ArchivePlace::Lost, true) => has_losses = true,
+                    (_, ArchivePlace::Returned, true) => returned.push(record),
+                    (_, ArchivePlace::Returned, false) => shared += u64::from(record.blocks.len),
                     _ => {}
                 };
             // The records of returned blocks may have any age.
@@ -212,7 +212,7 @@ impl<'a> Old<'a> {
             let counter = if has_returned { 0 } else { self.counter };
             Box::pin(visit_newer(
                 source.underlying(),
-                &history,
+                &archive,
                 counter,
                 &mut note,
             ))

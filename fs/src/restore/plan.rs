@@ -25,7 +25,7 @@ use cluster::{BLOCK_SIZE, BoxFuture};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The first change of an inode under a snapshot takes a copy and the root of a history.
+/// The first change of an inode under a snapshot takes a copy and the root of an archive.
 pub(super) const INODE_COST: u64 = 2;
 /// The bytes of an entry besides its name.
 const ENTRY_BYTES: u64 = 48;
@@ -438,7 +438,7 @@ impl Planner<'_> {
                         || !model.matches(stored, now).await?;
                     // An inode that has changed since the last snapshot has its copy already.
                     let has_copy =
-                        !self.pays_for_overwrites && way == Way::Stay && now.age.history.is_some();
+                        !self.pays_for_overwrites && way == Way::Stay && now.age.archive.is_some();
                     if differs && is_first {
                         cost = self.cost_of(&steps) + if has_copy { 0 } else { 1 + INODE_COST };
                     }
@@ -742,10 +742,10 @@ impl Planner<'_> {
     }
 }
 
-/// Whether an inode may differ from its version in a snapshot. After a crash, only its history may
+/// Whether an inode may differ from its version in a snapshot. After a crash, only its archive may
 /// tell.
 pub(super) fn may_have_changed(inode: &Inode, snapshot: &Snapshot) -> bool {
-    inode.age.since >= snapshot.number || inode.age.history.is_some()
+    inode.age.since >= snapshot.number || inode.age.archive.is_some()
 }
 
 impl FileSystem {
@@ -763,7 +763,7 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Plan>> {
         Box::pin(async move {
-            self.require_true_histories()?;
+            self.require_true_archives()?;
             self.require_no_lapse(snapshot)?;
             scope.require_in(snapshot)?;
             scope.require_in(present)?;

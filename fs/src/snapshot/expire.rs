@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A block is freed after the removal of its record.
 //! - A block that the live file uses is never freed, whatever a record says.
-//! - A removed inode is freed once no snapshot sees it, and its history is empty.
+//! - A removed inode is freed once no snapshot sees it, and its archive is empty.
 //! - Orphans belong to the collector, unless space lacks. A program may wait for its daemon with
 //!   such a file open.
 
@@ -12,10 +12,10 @@ use super::scan::{PASS_INODES, Root, Scan, inode_in, records_in, written_after};
 use crate::error::Result;
 use crate::ops::{FileSystem, Locks, load_even_removed, owned_blocks};
 use crate::planted::{self, Bug};
+use crate::store::archive::{Archive, PORTION, Record};
 use crate::store::btree::{self, Branch, Rooted};
 use crate::store::continuity::Continuity;
 use crate::store::extent::RESIDUE;
-use crate::store::history::{History, PORTION, Record};
 use crate::store::inode::{Ino, Inode, RETURNED};
 use crate::store::sweep::Changed;
 use crate::store::transaction::{Duty, Transaction};
@@ -42,15 +42,15 @@ struct Orders {
     finishes: bool,
 }
 
-/// The inodes that have a history or are removed, according to some tags.
+/// The inodes that have an archive or are removed, according to some tags.
 pub(super) fn with_past<'a>(tagged: impl IntoIterator<Item = &'a (BlockNo, Tag)>) -> BTreeSet<Ino> {
     let past = tagged
         .into_iter()
-        .filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed));
+        .filter(|(_, tag)| matches!(tag.kind, Kind::Archive | Kind::Removed));
     past.map(|(_, tag)| Ino(tag.owner)).collect()
 }
 
-/// Whether a removed inode can go, apart from its history.
+/// Whether a removed inode can go, apart from its archive.
 fn is_unseen(inode: &Inode, snapshots: &Snapshots) -> bool {
     let is_known = |until| until <= snapshots.made || planted::is(Bug::OldView);
     inode.age.until.is_some_and(|until| {
@@ -111,7 +111,7 @@ impl FileSystem {
         })
     }
 
-    /// Like `expire`, but only for the removed inodes among some blocks, and for the histories
+    /// Like `expire`, but only for the removed inodes among some blocks, and for the archives
     /// whose roots are there.
     pub(crate) async fn expire_among(&self, tagged: &[(BlockNo, Tag)]) -> Result<u64> {
         let inodes = with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0));
@@ -128,7 +128,7 @@ impl FileSystem {
     ) -> Result<u64> {
         let snapshots = self.disk().snapshots();
         let mut report = GcReport::default();
-        // The inodes that need a whole visit under their tokens, with the roots of their histories.
+        // The inodes that need a whole visit under their tokens, with the roots of their archives.
         let mut due = BTreeMap::new();
 
         let mut roots = Vec::new();
@@ -139,9 +139,9 @@ impl FileSystem {
                 due.insert(*ino, None);
                 continue;
             };
-            let can_go = is_unseen(&inode, &snapshots) && inode.age.history.is_none();
+            let can_go = is_unseen(&inode, &snapshots) && inode.age.archive.is_none();
             if can_go || orders.finishes && is_unfinished(&inode) {
-                due.insert(*ino, inode.age.history);
+                due.insert(*ino, inode.age.archive);
             } else {
                 roots.extend(Root::of(&inode));
             }
@@ -152,11 +152,11 @@ impl FileSystem {
         let mut scan = Scan::new(self.disk(), &mut roots, |root| root.block);
         while let Some((root, read)) = scan.next().await? {
             done += 1;
-            let Some(history) = root.history_in(read) else {
+            let Some(archive) = root.archive_in(read) else {
                 due.insert(root.ino, None);
                 continue;
             };
-            match history.records_in_root() {
+            match archive.records_in_root() {
                 Some(records) if are_all_needed(&records, &snapshots, root.place) => {}
                 Some(_) => {
                     due.insert(root.ino, Some(root.block));
@@ -164,7 +164,7 @@ impl FileSystem {
                 None => {
                     progress("freeing blocks", done, total);
                     let expired =
-                        Box::pin(self.expire_leaves(&history, root.place, orders.counter)).await;
+                        Box::pin(self.expire_leaves(&archive, root.place, orders.counter)).await;
                     skip_in_doubt(root.ino, expired, &mut report)?;
                 }
             }
@@ -184,7 +184,7 @@ impl FileSystem {
         Ok(report.skipped)
     }
 
-    /// Fetches the tokens of some inodes, their blocks, and the roots of their histories.
+    /// Fetches the tokens of some inodes, their blocks, and the roots of their archives.
     async fn load_for_expiry(&self, inodes: &[(Ino, Option<BlockNo>)]) -> Result<()> {
         let mut blocks = Vec::new();
         for some in inodes.chunks(REQUEST_INODES) {
@@ -199,14 +199,14 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Finds the leaves of a large history that may have unneeded records.
+    /// Finds the leaves of a large archive that may have unneeded records.
     async fn due_leaves(
         &self,
-        history: &History,
+        archive: &Archive,
         place: InodePlace,
         counter: u64,
     ) -> Result<Vec<Branch>> {
-        let (ino, _) = history.owner();
+        let (ino, _) = archive.owner();
         let snapshots = self.disk().snapshots();
         let leaves = self.leaves_of(ino).await?;
         let mut tidy = BTreeSet::from_iter(leaves.iter().copied());
@@ -214,7 +214,7 @@ impl FileSystem {
         let mut newer = written_after(self.disk(), ino, leaves, counter).await?;
         let mut scan = Scan::new(self.disk(), &mut newer, |leaf| leaf.block);
         while let Some((leaf, read)) = scan.next().await? {
-            let records = records_in(read, leaf, history).unwrap_or_default();
+            let records = records_in(read, leaf, archive).unwrap_or_default();
             if !are_all_needed(&records, &snapshots, place) {
                 tidy.remove(leaf);
             }
@@ -229,12 +229,12 @@ impl FileSystem {
     /// Removes the unneeded records from the leaves that have changed after a counter.
     async fn expire_leaves(
         &self,
-        history: &History,
+        archive: &Archive,
         place: InodePlace,
         counter: u64,
     ) -> Result<()> {
-        let (ino, _) = history.owner();
-        let mut due = self.due_leaves(history, place, counter).await?;
+        let (ino, _) = archive.owner();
+        let mut due = self.due_leaves(archive, place, counter).await?;
         for request in in_disk_order(&mut due, |leaf| leaf.block) {
             let blocks = Vec::from_iter(request.iter().map(|leaf| (ino.object(), leaf.block)));
             self.disk().load(blocks).await;
@@ -281,8 +281,8 @@ async fn expire_portion(
     snapshots: &Snapshots,
 ) -> Result<Option<u64>> {
     let object = inode.object();
-    if let Some(mut history) = History::of(tx.source(), inode).await? {
-        let records = history.records_in(tx.source(), keys, PORTION).await?;
+    if let Some(mut archive) = Archive::of(tx.source(), inode).await? {
+        let records = archive.records_in(tx.source(), keys, PORTION).await?;
         let mut frees = Vec::new();
         for (key, record) in records
             .iter()
@@ -290,7 +290,7 @@ async fn expire_portion(
         {
             let in_use = damage(parts_in_use(tx.source(), inode, record).await)?;
             let is_own = in_use.is_ok_and(|parts| parts.is_empty());
-            let gone = btree::remove(tx, &mut history, *key, &[])
+            let gone = btree::remove(tx, &mut archive, *key, &[])
                 .await?
                 .filter(|_| !planted::is(Bug::FreeBeforeUnrecord));
             frees.extend(
@@ -308,14 +308,14 @@ async fn expire_portion(
         if let Some((key, _)) = records.last().filter(|_| records.len() == PORTION) {
             return Ok(key.checked_add(1));
         }
-        if !history.records(tx.source(), 0, 1).await?.is_empty() {
+        if !archive.records(tx.source(), 0, 1).await?.is_empty() {
             return Ok(None);
         }
 
-        inode.age.history = None;
+        inode.age.archive = None;
         inode.flags &= !RETURNED;
-        let unlinked = inode.write_only_after(tx, &[tx.after_block(history.home())]);
-        let nodes = history.nodes(tx.source()).await?;
+        let unlinked = inode.write_only_after(tx, &[tx.after_block(archive.home())]);
+        let nodes = archive.nodes(tx.source()).await?;
         tx.free_after(object, nodes, unlinked);
     }
 

@@ -1,7 +1,8 @@
-//! Reads many inodes and large histories in the order of the disk, past tokens and caches.
+//! Reads many inodes and large archives in the order of the disk, past tokens and caches.
 //!
-//! A history sorts its records by block, so those of one snapshot can lie in any leaf. But a commit
-//! has written each of them after the snapshot point. So a search skips the leaves with older tags.
+//! An archive sorts its records by block, so those of one snapshot can lie in any leaf. But a
+//! commit has written each of them after the snapshot point. So a search skips the leaves with
+//! older tags.
 //!
 //! Invariant: a search skips a leaf only if its tag proves its age. A split can hide a leaf from
 //! the disks' list of newer blocks, so that list is no such proof.
@@ -9,8 +10,8 @@
 use super::Read;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, load_even_removed};
+use crate::store::archive::{Archive, Record, RepairMark, end_of_window};
 use crate::store::btree::{self, Branch, Rooted};
-use crate::store::history::{History, Record, RepairMark, end_of_window};
 use crate::store::inode::{Age, Ino, Inode, RETURNED};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::check::damage;
@@ -20,7 +21,7 @@ use cluster::ids::REGION_BLOCKS;
 use sld::{BlockRead, Disk, Extent, FlushTarget, Kind, Mode, in_disk_order};
 use std::ops::Range;
 
-/// The number of inodes whose histories are read in one pass over the disks. Each takes about 100
+/// The number of inodes whose archives are read in one pass over the disks. Each takes about 100
 /// bytes of memory.
 pub(super) const PASS_INODES: usize = 1 << 18;
 /// The number of nodes that a search reads while it uses a token. The file's writers wait for them.
@@ -64,7 +65,7 @@ pub(super) fn inode_in(read: Option<BlockRead>, ino: Ino) -> Option<Inode> {
     Inode::decode(&read.data, ino).ok()
 }
 
-/// What a pass remembers of an inode until it reads the root of its history.
+/// What a pass remembers of an inode until it reads the root of its archive.
 pub(super) struct Root {
     pub(super) ino: Ino,
     generation: u64,
@@ -80,14 +81,14 @@ impl Root {
             generation: inode.generation,
             age: inode.age,
             place: inode.place(),
-            block: inode.age.history?,
+            block: inode.age.archive?,
         })
     }
 
-    /// `None` if the history is gone or damaged.
-    pub(super) fn history_in(&self, read: Option<BlockRead>) -> Option<History> {
-        let read = read.filter(|read| read.tag.kind == Kind::History)?;
-        History::decode((self.ino, self.generation), self.block, &read.data).ok()
+    /// `None` if the archive is gone or damaged.
+    pub(super) fn archive_in(&self, read: Option<BlockRead>) -> Option<Archive> {
+        let read = read.filter(|read| read.tag.kind == Kind::Archive)?;
+        Archive::decode((self.ino, self.generation), self.block, &read.data).ok()
     }
 }
 
@@ -95,10 +96,10 @@ impl Root {
 pub(super) fn records_in(
     read: Option<BlockRead>,
     leaf: &Branch,
-    history: &History,
+    archive: &Archive,
 ) -> Option<Vec<Record>> {
-    let read = read.filter(|read| read.tag.kind == Kind::History)?;
-    let node = leaf.decode(&read.data, history).ok()?;
+    let read = read.filter(|read| read.tag.kind == Kind::Archive)?;
+    let node = leaf.decode(&read.data, archive).ok()?;
     Record::all_in(&node)
 }
 
@@ -122,7 +123,7 @@ pub(super) async fn written_after(
         for leaf in region {
             let dated = tags.get((leaf.block.index - start.index) as usize);
             let is_old = dated.is_some_and(|(tag, written_at)| {
-                (tag.kind, tag.owner) == (Kind::History, ino.0) && *written_at <= counter
+                (tag.kind, tag.owner) == (Kind::Archive, ino.0) && *written_at <= counter
             });
             if !is_old {
                 newer.push(*leaf);
@@ -133,11 +134,11 @@ pub(super) async fn written_after(
     Ok(newer)
 }
 
-/// All leaves of a history that does not change meanwhile.
-pub(super) async fn all_leaves(source: Source<'_>, history: &History) -> Result<Vec<Branch>> {
-    let mut leaves = btree::branches(source, history, 0).await?;
+/// All leaves of an archive that does not change meanwhile.
+pub(super) async fn all_leaves(source: Source<'_>, archive: &Archive) -> Result<Vec<Branch>> {
+    let mut leaves = btree::branches(source, archive, 0).await?;
     while let Some(next) = leaves.last().and_then(|leaf| leaf.high) {
-        leaves.extend(btree::branches(source, history, next).await?);
+        leaves.extend(btree::branches(source, archive, next).await?);
     }
     Ok(leaves)
 }
@@ -146,17 +147,17 @@ pub(super) async fn all_leaves(source: Source<'_>, history: &History) -> Result<
 /// keys. The caller must hold the inode's token, if the disk has tokens.
 pub(crate) async fn visit_newer(
     disk: &dyn Disk,
-    history: &History,
+    archive: &Archive,
     counter: u64,
     show: &mut (dyn FnMut(Record) + Send),
 ) -> Result<()> {
     let source = Source::disk(disk);
-    if history.root()?.level() == 0 {
-        return history.visit(source, 0..u64::MAX, show).await;
+    if archive.root()?.level() == 0 {
+        return archive.visit(source, 0..u64::MAX, show).await;
     }
 
-    let (ino, _) = history.owner();
-    let mut leaves = all_leaves(source, history).await?;
+    let (ino, _) = archive.owner();
+    let mut leaves = all_leaves(source, archive).await?;
     // The tags must show this node's own changes.
     let own = [FlushTarget::Object(ino.object())];
     if counter > 0 && disk.flush_under_tokens(&own).await.is_ok() {
@@ -168,14 +169,14 @@ pub(crate) async fn visit_newer(
         let blocks = Vec::from_iter(some.iter().map(|leaf| (ino.object(), leaf.block)));
         disk.load(blocks).await;
         for leaf in some {
-            history.visit(source, leaf.keys(), show).await?;
+            archive.visit(source, leaf.keys(), show).await?;
         }
     }
     Ok(())
 }
 
 impl FileSystem {
-    /// The leaves of an inode's history. Their ranges cover all keys, even if the tree changes.
+    /// The leaves of an inode's archive. Their ranges cover all keys, even if the tree changes.
     pub(super) async fn leaves_of(&self, ino: Ino) -> Result<Vec<Branch>> {
         let source = Source::disk(self.disk());
         let mut leaves = Vec::new();
@@ -183,12 +184,12 @@ impl FileSystem {
         loop {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let inode = load_even_removed(source, ino).await?;
-            let Some(history) = History::of(source, &inode).await? else {
+            let Some(archive) = Archive::of(source, &inode).await? else {
                 return Ok(Vec::new());
             };
 
             for _ in 0..NODES_UNDER_TOKEN {
-                leaves.extend(btree::branches(source, &history, from).await?);
+                leaves.extend(btree::branches(source, &archive, from).await?);
                 match leaves.last().and_then(|last| last.high) {
                     Some(next) => from = next,
                     None => return Ok(leaves),
@@ -217,14 +218,14 @@ impl FileSystem {
 
         // The newer snapshot point has flushed these records, so no node has them only in memory.
         let fs = self.for_look_up();
-        let history = async { History::of(stored, &load_even_removed(stored, ino).await?).await };
-        match damage(history.await)? {
+        let archive = async { Archive::of(stored, &load_even_removed(stored, ino).await?).await };
+        match damage(archive.await)? {
             Ok(None) => {}
-            Ok(Some(history)) if history.root()?.level() == 0 => {
-                history.visit(stored, 0..u64::MAX, &mut note).await?;
+            Ok(Some(archive)) if archive.root()?.level() == 0 => {
+                archive.visit(stored, 0..u64::MAX, &mut note).await?;
             }
-            Ok(Some(history)) => {
-                let changing = fs.visit_settled(&history, older, newer, &mut note).await?;
+            Ok(Some(archive)) => {
+                let changing = fs.visit_settled(&archive, older, newer, &mut note).await?;
                 fs.visit_under_token(ino, &changing, &mut note).await?;
                 if !changing.is_empty() {
                     // A repair may have replaced one of those leaves meanwhile.
@@ -247,12 +248,12 @@ impl FileSystem {
     /// the keys of those that have changed later, in order. Their records may be on the move.
     async fn visit_settled(
         &self,
-        history: &History,
+        archive: &Archive,
         older: &Snapshot,
         newer: &Snapshot,
         show: &mut (dyn FnMut(Record) + Send),
     ) -> Result<Vec<Range<u64>>> {
-        let (ino, _) = history.owner();
+        let (ino, _) = archive.owner();
         let leaves = self.leaves_of(ino).await?;
 
         // The tags must show this node's own changes.
@@ -266,7 +267,7 @@ impl FileSystem {
         let mut changing = Vec::new();
         while let Some((leaf, read)) = scan.next().await? {
             let settled = read.filter(|read| read.version.counter() <= newer.counter);
-            let Some(records) = records_in(settled, leaf, history) else {
+            let Some(records) = records_in(settled, leaf, archive) else {
                 changing.push(leaf.keys());
                 continue;
             };
@@ -291,7 +292,7 @@ impl FileSystem {
         for some in ranges.chunks(NODES_UNDER_TOKEN) {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let inode = load_even_removed(source, ino).await?;
-            let Some(history) = History::of(source, &inode).await? else {
+            let Some(archive) = Archive::of(source, &inode).await? else {
                 break;
             };
 
@@ -302,7 +303,7 @@ impl FileSystem {
                     keys.end = end_of_window(keys.end);
                 }
                 done = keys.end;
-                history.visit(source, keys, show).await?;
+                archive.visit(source, keys, show).await?;
             }
         }
         Ok(())

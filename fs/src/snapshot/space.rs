@@ -6,7 +6,7 @@ use super::expire::with_past;
 use super::scan::{PASS_INODES, Root, Scan, all_leaves, inode_in, records_in};
 use crate::error::Result;
 use crate::ops::{FileSystem, owned_blocks};
-use crate::store::history::{History, Record};
+use crate::store::archive::{Archive, Record};
 use crate::store::inode::{Ino, Inode};
 use crate::store::sweep::Changed;
 use crate::store::transaction::Source;
@@ -99,9 +99,9 @@ impl Held {
         Ok(())
     }
 
-    async fn add_history(&mut self, stored: &Frozen, root: &Root, history: &History) -> Result<()> {
+    async fn add_archive(&mut self, stored: &Frozen, root: &Root, archive: &Archive) -> Result<()> {
         let source = Source::disk(stored);
-        let nodes = history.nodes(source).await?.len();
+        let nodes = archive.nodes(source).await?.len();
         let mut last = root.age.since;
         let mut add = |records: Vec<Record>| {
             for record in records {
@@ -111,13 +111,13 @@ impl Held {
             }
         };
 
-        if let Some(records) = history.records_in_root() {
+        if let Some(records) = archive.records_in_root() {
             add(records);
         } else {
-            let mut leaves = all_leaves(source, history).await?;
+            let mut leaves = all_leaves(source, archive).await?;
             let mut scan = Scan::new(stored, &mut leaves, |leaf| leaf.block);
             while let Some((leaf, read)) = scan.next().await? {
-                add(records_in(read, leaf, history).unwrap_or_default());
+                add(records_in(read, leaf, archive).unwrap_or_default());
             }
         }
 
@@ -148,8 +148,8 @@ impl Held {
 
         let mut scan = Scan::new(stored, &mut roots, |root| root.block);
         while let Some((root, read)) = scan.next().await? {
-            if let Some(history) = root.history_in(read) {
-                let _ = damage(self.add_history(stored, root, &history).await)?;
+            if let Some(archive) = root.archive_in(read) {
+                let _ = damage(self.add_archive(stored, root, &archive).await)?;
             }
             counted();
         }

@@ -341,7 +341,7 @@ async fn removals_and_reads_copy_no_file() {
             .unwrap();
     }
 
-    // The root and the large file each get a copy of the inode, and a history.
+    // The root and the large file each get a copy of the inode, and an archive.
     assert_eq!(scene.used().await, used + 4);
     assert_eq!(
         [small, large].map(|ino| scene.blocks_of(ino, Kind::Kept).len()),
@@ -606,13 +606,13 @@ async fn repair_a_tree() {
 
 #[test]
 fn a_repair_tells_kept_from_live_blocks() {
-    planted::require_found(&[Bug::RepairIgnoresHistory], repair_a_tree);
+    planted::require_found(&[Bug::RepairIgnoresArchive], repair_a_tree);
 }
 
 /// Each block that only snapshots need fails once. They then report errors, and never show other
 /// bytes.
 #[tokio::test]
-async fn damaged_histories_spare_the_live_tree() {
+async fn damaged_archives_spare_the_live_tree() {
     let mut whole = Scene::new(&[1024]).await;
     let ino = whole.scattered_file().await;
     let gone = whole.file("gone", 3).await;
@@ -627,7 +627,7 @@ async fn damaged_histories_spare_the_live_tree() {
     let before = whole.record();
     let live = Listing::of(&whole.fs).await.unwrap();
     let victims = [
-        whole.blocks_of(ino, Kind::History),
+        whole.blocks_of(ino, Kind::Archive),
         whole.blocks_of(gone, Kind::Removed),
     ]
     .concat();
@@ -677,7 +677,7 @@ async fn a_write_replaces_a_damaged_old_block() {
     scene.end("overwritten").await;
 }
 
-/// Only an inode points to its history, and all paths of all snapshots begin at the root.
+/// Only an inode points to its archive, and all paths of all snapshots begin at the root.
 #[tokio::test]
 async fn snapshots_outlive_a_damaged_inode() {
     for is_root in [true, false] {

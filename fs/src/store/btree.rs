@@ -1,4 +1,4 @@
-//! The B+tree of directories, extents and histories: `u64` keys, short values, and a root that its
+//! The B+tree of directories, extents and archives: `u64` keys, short values, and a root that its
 //! [`Host`] keeps.
 //!
 //! Invariants:
@@ -146,7 +146,7 @@ impl Leaf {
     }
 }
 
-/// Keeps the root of a tree: an inode in its body, or a history in a block of its own.
+/// Keeps the root of a tree: an inode in its body, or an archive in a block of its own.
 pub trait Rooted: Send + Sync {
     /// The inode that owns the nodes, and its generation.
     fn owner(&self) -> (Ino, u64);

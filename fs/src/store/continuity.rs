@@ -24,7 +24,7 @@ impl Continuity {
 
     /// Fails with `Reverted` or `Lost` if it has ended.
     pub(crate) fn check(self, disk: &dyn Disk) -> Result<()> {
-        self.check_history(disk)?;
+        self.check_archive(disk)?;
         if disk.life() != self.life {
             return Err(DiskError::Lost.into());
         }
@@ -41,7 +41,7 @@ impl Continuity {
     }
 
     /// Like `check`, for work that only reads. That survives the node's absence.
-    pub(crate) fn check_history(self, disk: &dyn Disk) -> Result<()> {
+    pub(crate) fn check_archive(self, disk: &dyn Disk) -> Result<()> {
         if disk.last_revert().abandons(self.epoch) {
             return Err(DiskError::Reverted.into());
         }

@@ -12,9 +12,9 @@
 //!
 //! Excludes: bytes, sizes and times (`ops::data`); the tree (`btree`).
 
+use super::archive::Record;
 use super::btree;
 use super::format::ExtentRecord;
-use super::history::Record;
 use super::inode::Inode;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};

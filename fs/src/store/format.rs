@@ -60,7 +60,7 @@
 //! 130  u16  moved          all snapshots up to this number cover it; 2²⁴ − 1: all snapshots do
 //! 132  u32  links          all parent records, inline and overflow
 //! 136  u64  attributes     first block of further extended attributes, or 0
-//! 144  u64  history        the root of its history, or 0
+//! 144  u64  archive        the root of its archive, or 0
 //! 152  3 × u32             the numbers of snapshot points before its creation, its last change
 //!                          and its removal (0 while it lives)
 //! 164  u32  project
@@ -92,8 +92,8 @@
 //!  40  contents
 //! ```
 //!
-//! Tree block (kind Directory, Extents or History): a header, then a node. The root node has no
-//! tree block: it is the inode's body. Only a history has its root in a tree block, with the size
+//! Tree block (kind Directory, Extents or Archive): a header, then a node. The root node has no
+//! tree block: it is the inode's body. Only an archive has its root in a tree block, with the size
 //! of a body.
 //!
 //! ```text

@@ -58,7 +58,7 @@ mod offset {
     pub(super) const MOVED_LOW: usize = 130;
     pub(super) const LINKS: usize = 132;
     pub(super) const ATTRIBUTE_BLOCK: usize = 136;
-    pub(super) const HISTORY: usize = 144;
+    pub(super) const ARCHIVE: usize = 144;
     pub(super) const BORN: usize = 152;
     pub(super) const SINCE: usize = 156;
     pub(super) const UNTIL: usize = 160;
@@ -163,7 +163,7 @@ pub const RETURNED: u32 = 512;
 /// Flag in [`Inode::flags`]: the file has no name, and may have lost some of its blocks. Nothing
 /// may open it any more.
 pub const PARTLY_FREED: u32 = 1024;
-/// Flag in [`Inode::flags`]: a repair has replaced the inode or dropped its history, while scoped
+/// Flag in [`Inode::flags`]: a repair has replaced the inode or dropped its archive, while scoped
 /// snapshots existed. So a missing old version does not prove that a snapshot never had the inode.
 pub const LOST_PAST: u32 = 2048;
 /// Flag in [`Inode::flags`], only with [`QUOTA_FILE`]: a repair has dropped the root's limit.
@@ -181,8 +181,8 @@ const MOVED_MAX: u32 = (1 << 24) - 1;
 /// An inode's place among the snapshots. Each commit sets it, whatever the operation has in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Age {
-    /// The root of its history.
-    pub history: Option<BlockNo>,
+    /// The root of its archive.
+    pub archive: Option<BlockNo>,
     /// The number of snapshot points before its creation.
     pub born: SnapshotPoint,
     /// The number of snapshot points before its last change.
@@ -202,7 +202,7 @@ impl Age {
                 MOVED_MAX => InodePlace::STRAY,
                 moved => SnapshotPoint(moved),
             },
-            history: Some(get_u64(bytes, offset::HISTORY))
+            archive: Some(get_u64(bytes, offset::ARCHIVE))
                 .filter(|root| *root != 0)
                 .map(BlockNo::unpack),
             born: SnapshotPoint(get_u32(bytes, offset::BORN)),
@@ -214,8 +214,8 @@ impl Age {
     fn put(self, bytes: &mut [u8]) {
         put_u64(
             bytes,
-            offset::HISTORY,
-            self.history.map_or(0, BlockNo::pack),
+            offset::ARCHIVE,
+            self.archive.map_or(0, BlockNo::pack),
         );
         put_u32(bytes, offset::BORN, self.born.0);
         put_u32(bytes, offset::SINCE, self.since.0);

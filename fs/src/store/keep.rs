@@ -7,15 +7,15 @@
 //! - A freed block that a snapshot sees stays where it is. Its record takes the place of the free,
 //!   with the same edges. An earlier record could outlive a crash beside the live pointer, and its
 //!   expiry would free live data.
-//! - The newest version of a history's root implies the inode's pointer to it.
+//! - The newest version of an archive's root implies the inode's pointer to it.
 //! - A freed inode that snapshots need becomes a *removed* one, and keeps its blocks.
 //! - Blocks to which a restore has returned old contents get their copies back before an overwrite,
 //!   and stay after a free.
 //! - Only the snapshots that cover an inode count. The write that takes an inode across the border
 //!   of a scope also makes all existing snapshots cover it.
 
+use super::archive::{Archive, ArchivePlace, LATE_COPY, Record, marked_for};
 use super::btree::{self, Rooted};
-use super::history::{History, HistoryPlace, LATE_COPY, Record, marked_for};
 use super::inode::{Age, Ino, Inode, RETURNED, differs_for_snapshots, place_in};
 use super::transaction::{Source, Transaction, extent, read_each};
 use crate::charges::{Payer, Transfer};
@@ -53,7 +53,7 @@ pub(super) struct Plan {
     stays: BTreeMap<usize, Vec<Record>>,
     /// The write that frees the inode, if snapshots still need it.
     removal: Option<usize>,
-    history: Option<History>,
+    archive: Option<Archive>,
 }
 
 /// The blocks of an inode whose ages the disks must tell, each with the number of its write.
@@ -155,11 +155,11 @@ impl Plan {
         snapshots: &Snapshots,
         block: BlockNo,
         (tag, counter): (Tag, u64),
-        place: HistoryPlace,
+        place: ArchivePlace,
     ) -> Option<Record> {
-        let is_content = !matches!(tag.kind, Kind::Free | Kind::History | Kind::Kept)
+        let is_content = !matches!(tag.kind, Kind::Free | Kind::Archive | Kind::Kept)
             && tag.owner == self.inode.ino.0;
-        let may_be_marked = place == HistoryPlace::Stays
+        let may_be_marked = place == ArchivePlace::Stays
             && self.inode.flags & RETURNED != 0
             && !planted::is(Bug::FreeIgnoresReturn);
         let marked = Some(marked_for(self.inode.generation, tag))
@@ -190,9 +190,9 @@ impl Plan {
         // The copy gets its place later.
         let record = Record {
             place: if data.is_some() {
-                HistoryPlace::Copy(BlockNo::default())
+                ArchivePlace::Copy(BlockNo::default())
             } else {
-                HistoryPlace::Lost
+                ArchivePlace::Lost
             },
             ..record
         };
@@ -208,17 +208,17 @@ impl Plan {
         }
     }
 
-    /// The history that gets this plan's records.
+    /// The archive that gets this plan's records.
     ///
     /// # Panics
-    /// If `open_history` has not run. Without the records, snapshots would lose their blocks.
-    fn history(&mut self) -> &mut History {
-        self.history
+    /// If `open_archive` has not run. Without the records, snapshots would lose their blocks.
+    fn archive(&mut self) -> &mut Archive {
+        self.archive
             .as_mut()
-            .expect("a plan with records has opened its history")
+            .expect("a plan with records has opened its archive")
     }
 
-    fn needs_history(&self) -> bool {
+    fn needs_archive(&self) -> bool {
         self.own_record.is_some() || !self.copies.is_empty() || !self.stays.is_empty()
     }
 }
@@ -357,13 +357,13 @@ impl Transaction<'_> {
         let newest = after(old.born).next_back();
 
         // Find what the snapshots may need: the inode itself, its block, and its other blocks.
-        let removal = freed.filter(|_| seer.is_some() || old.history.is_some());
+        let removal = freed.filter(|_| seer.is_some() || old.archive.is_some());
         let own_record = match seer.zip(newest) {
             Some((first, last)) if is_changed => Some(Record {
                 blocks: one(ino.block()),
                 first,
                 last,
-                place: HistoryPlace::Lost,
+                place: ArchivePlace::Lost,
                 kind: Kind::Inode,
                 offset: 0,
             }),
@@ -396,7 +396,7 @@ impl Transaction<'_> {
             returned: BTreeMap::new(),
             stays: BTreeMap::new(),
             removal,
-            history: None,
+            archive: None,
         };
         if has_returned && !planted::is(Bug::OverwriteIgnoresReturn) {
             self.read_returned(&mut plan, operation, snapshots).await?;
@@ -494,7 +494,7 @@ impl Transaction<'_> {
             let dated = read
                 .as_ref()
                 .map_or((unknown, 0), |read| (read.tag, read.version.counter()));
-            if let Some(record) = plan.record(snapshots, *block, dated, HistoryPlace::Lost) {
+            if let Some(record) = plan.record(snapshots, *block, dated, ArchivePlace::Lost) {
                 plan.add_copy(*at, record, read.ok().map(|read| read.data));
             }
         }
@@ -509,7 +509,7 @@ impl Transaction<'_> {
         operation: &Operation,
         snapshots: &Snapshots,
     ) -> Result<()> {
-        let Some(history) = History::of(self.source(), &plan.inode).await? else {
+        let Some(archive) = Archive::of(self.source(), &plan.inode).await? else {
             return Ok(());
         };
 
@@ -518,8 +518,8 @@ impl Transaction<'_> {
             (write.object, write.class) == (object, WriteClass::OverwrittenData)
         };
         for (at, write) in operation.writes.iter().enumerate().filter(overwrites) {
-            for (key, record) in history.overlapping(self.source(), extent(write)).await? {
-                let is_returned = record.place == HistoryPlace::Returned;
+            for (key, record) in archive.overlapping(self.source(), extent(write)).await? {
+                let is_returned = record.place == ArchivePlace::Returned;
                 if !is_returned || !record.is_needed(snapshots, plan.inode.place()) {
                     continue;
                 }
@@ -570,7 +570,7 @@ impl Transaction<'_> {
         for ((block, n), dated) in blocks.blocks().zip(0..).zip(tags) {
             // A block without a tag counts as old. If it stays in vain, it goes with its snapshots.
             let dated = dated.unwrap_or((unknown.nth(n), 0));
-            let Some(record) = plan.record(snapshots, block, dated, HistoryPlace::Stays) else {
+            let Some(record) = plan.record(snapshots, block, dated, ArchivePlace::Stays) else {
                 continue;
             };
             let records = plan.stays.entry(at).or_default();
@@ -591,8 +591,8 @@ impl Transaction<'_> {
     ) -> Result<()> {
         // The copies come first. `before` has the further edges of each original write.
         let mut before: BTreeMap<usize, Vec<After>> = BTreeMap::new();
-        for plan in plans.iter_mut().filter(|plan| plan.needs_history()) {
-            self.open_history(plan).await?;
+        for plan in plans.iter_mut().filter(|plan| plan.needs_archive()) {
+            self.open_archive(plan).await?;
             for (at, record, data) in std::mem::take(&mut plan.copies) {
                 let records = self.copy(plan, record, &data).await?;
                 if !planted::is(Bug::OverwriteBeforeRecord) {
@@ -601,9 +601,9 @@ impl Transaction<'_> {
             }
 
             for (key, writes) in std::mem::take(&mut plan.returned) {
-                let history = plan.history();
+                let archive = plan.archive();
                 let copies = before.entry(writes[0]).or_default();
-                let gone = btree::remove(self, history, key, copies)
+                let gone = btree::remove(self, archive, key, copies)
                     .await?
                     .map(After::Write);
                 for at in writes {
@@ -651,14 +651,14 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Reads or makes an inode's history, and keeps the inode's own block.
-    async fn open_history(&mut self, plan: &mut Plan) -> Result<()> {
-        plan.history = History::of(self.source(), &plan.inode).await?;
-        let is_new = plan.history.is_none();
+    /// Reads or makes an inode's archive, and keeps the inode's own block.
+    async fn open_archive(&mut self, plan: &mut Plan) -> Result<()> {
+        plan.archive = Archive::of(self.source(), &plan.inode).await?;
+        let is_new = plan.archive.is_none();
         if is_new {
             let home = self.alloc(Some(plan.inode.ino.block()), 1).await?.start;
-            plan.history = Some(History::empty(&plan.inode, home));
-            plan.age.history = Some(home);
+            plan.archive = Some(Archive::empty(&plan.inode, home));
+            plan.age.archive = Some(home);
         }
 
         let mut after = Vec::new();
@@ -667,8 +667,8 @@ impl Transaction<'_> {
             after = self.copy(plan, record, &old).await?;
         }
 
-        let Some(history) = plan
-            .history
+        let Some(archive) = plan
+            .archive
             .as_ref()
             .filter(|_| is_new || plan.own_record.is_some())
         else {
@@ -676,7 +676,7 @@ impl Transaction<'_> {
         };
 
         if after.is_empty() {
-            after.push(After::Write(self.push(history.write_root(&[]))));
+            after.push(After::Write(self.push(archive.write_root(&[]))));
         }
 
         // A removed inode must not return before its entry.
@@ -693,7 +693,7 @@ impl Transaction<'_> {
             &after,
         );
         if is_new && !planted::is(Bug::RecordBeforePointer) {
-            self.push(history.write_root(&[After::Write(pointer)]));
+            self.push(archive.write_root(&[After::Write(pointer)]));
         }
 
         Ok(())
@@ -710,14 +710,14 @@ impl Transaction<'_> {
         let mut edges = Vec::new();
         let has_returned = rest.kind == Kind::Data && !plan.returned.is_empty();
         let is_late = has_returned && self.disk().level() >= Level::GUARDS;
-        let history = plan.history();
+        let archive = plan.archive();
         if data.is_empty() {
-            return Ok(vec![After::Write(history.add(self, &rest, &[]).await?)]);
+            return Ok(vec![After::Write(archive.add(self, &rest, &[]).await?)]);
         }
 
         while !data.is_empty() {
             // Beside its inode, a copy and its record need only one flush. Copies of data stay out
-            // of the structures, so that the leaves of a history lie close together.
+            // of the structures, so that the leaves of an archive lie close together.
             let near = Some(ino.block());
             let place = if rest.kind == Kind::Data {
                 self.alloc_data(ino.block(), near, data.len() as u32)
@@ -730,7 +730,7 @@ impl Transaction<'_> {
                     len: place.len,
                     ..rest.blocks
                 },
-                place: HistoryPlace::Copy(place.start),
+                place: ArchivePlace::Copy(place.start),
                 ..rest
             };
 
@@ -753,7 +753,7 @@ impl Transaction<'_> {
 
             let after =
                 Vec::from_iter((!planted::is(Bug::RecordBeforeCopy)).then_some(After::Write(copy)));
-            edges.push(After::Write(history.add(self, &record, &after).await?));
+            edges.push(After::Write(archive.add(self, &record, &after).await?));
             data = &data[place.len as usize..];
             rest.blocks.start = record.blocks.end();
             rest.offset = rest.offset.wrapping_add(place.len.into());
@@ -791,7 +791,7 @@ impl Transaction<'_> {
         let Some(records) = plan.stays.remove(&at) else {
             return Ok(vec![self.push(write)]);
         };
-        let history = plan.history();
+        let archive = plan.archive();
 
         // Records take the place of the free for the blocks that stay. The gaps are still freed.
         let free = |from: BlockNo, to: BlockNo| Write {
@@ -810,7 +810,7 @@ impl Transaction<'_> {
             if next.index < record.blocks.start.index {
                 ids.push(self.push(free(next, record.blocks.start)));
             }
-            ids.push(history.add(self, record, after).await?);
+            ids.push(archive.add(self, record, after).await?);
             next = record.blocks.end();
         }
 

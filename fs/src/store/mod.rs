@@ -1,5 +1,6 @@
 //! The structures on the disk, and the transaction that changes them.
 
+pub(crate) mod archive;
 pub mod btree;
 pub(crate) mod call;
 pub(crate) mod change;
@@ -7,7 +8,6 @@ pub(crate) mod continuity;
 pub mod directory;
 pub mod extent;
 pub mod format;
-pub(crate) mod history;
 pub mod inode;
 mod keep;
 pub mod parents;

@@ -18,7 +18,7 @@ const TAGS_AMONG_INODES: u32 = 512;
 /// Maximum number of batches of large files that count as one: 512 MiB.
 const JOINED_MAX: usize = 32;
 
-/// Walks over the inodes and histories that have changed after a counter.
+/// Walks over the inodes and archives that have changed after a counter.
 pub(crate) struct Changed {
     sizes: Sizes,
     position: BlockNo,

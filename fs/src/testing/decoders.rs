@@ -11,7 +11,7 @@ use crate::store::extent::Run;
 use crate::store::format::{
     ATTRIBUTES_AT, BODY_LEN, NODE_AT, NODE_LEN, magic, put_header, put_u64,
 };
-use crate::store::{btree, history, parents};
+use crate::store::{archive, btree, parents};
 use crate::testing::receiver;
 use crate::transfer::record::{self, Encoder, Record, Subject};
 use crate::transfer::step::StreamStep;
@@ -71,8 +71,8 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("bucket", bucket, [bucket_sample().repeat(2)]),
         Decoder::new("extent", extent, [EXTENT.encode()]),
         Decoder::new(
-            "history",
-            history_record,
+            "archive",
+            archive_record,
             [[&[0; 16][..], &[9, 0, Kind::Data as u8], &[0; 8]].concat()],
         ),
         Decoder::new(
@@ -331,8 +331,8 @@ fn extent(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-fn history_record(bytes: &[u8]) -> Option<()> {
-    let record = history::Record::decode(BLOCK.pack() << 8, bytes)?;
+fn archive_record(bytes: &[u8]) -> Option<()> {
+    let record = archive::Record::decode(BLOCK.pack() << 8, bytes)?;
     assert!(
         record.covers(BLOCK)
             && record

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 pub(crate) const KINDS: [Kind; 7] = [
     Kind::Data,
     Kind::Inode,
-    Kind::History,
+    Kind::Archive,
     Kind::Directory,
     Kind::Extents,
     Kind::Kept,

@@ -1,7 +1,7 @@
 //! Finds the inodes whose names or contents differ between two snapshots.
 //!
 //! The disks list the inodes that have changed after the older snapshot point. Parent records give
-//! their names, and histories their changed blocks. A crash can change a name without its inode, so
+//! their names, and archives their changed blocks. A crash can change a name without its inode, so
 //! the changed leaves of directories count too.
 //!
 //! This file has the results of a comparison. `side` reads one snapshot, `pair` finds the inodes to

@@ -126,8 +126,8 @@ impl FileSystem {
         Box::pin(async move {
             let continuity = Continuity::begin(self.disk());
             let report = self.find_issues(progress).await?;
-            // The blocks of two histories look like damage.
-            continuity.check_history(self.disk())?;
+            // The blocks of two lineages look like damage.
+            continuity.check_archive(self.disk())?;
             Ok(report)
         })
     }

@@ -32,7 +32,7 @@ pub fn describe(block: BlockNo, kind: Kind, bytes: &Bytes) -> Vec<String> {
         Kind::Directory | Kind::Extents => {
             Node::decode(bytes.slice(NODE_AT..)).map(|node| of_node(&node, kind))
         }
-        Kind::Free | Kind::Data | Kind::Attribute | Kind::History | Kind::Kept => None,
+        Kind::Free | Kind::Data | Kind::Attribute | Kind::Archive | Kind::Kept => None,
     };
     decoded.unwrap_or_else(|| of_bytes(bytes))
 }

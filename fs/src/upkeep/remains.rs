@@ -16,7 +16,7 @@
 
 use crate::error::{Result, present};
 use crate::ops::FileSystem;
-use crate::store::history::marked_for;
+use crate::store::archive::marked_for;
 use crate::store::inode::{FileKind, Ino, Inode, Parent};
 use crate::store::sweep::{NO_OWNER, TAGS_MAX};
 use crate::store::transaction::Source;

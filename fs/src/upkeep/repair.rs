@@ -10,10 +10,10 @@
 //! - No step replaces a block while a copy is missing, because that copy may be good.
 
 mod announcer;
+mod archives;
 mod claims;
 mod directories;
 mod extents;
-mod histories;
 mod inodes;
 mod marks;
 mod renames;
@@ -67,9 +67,9 @@ pub enum Change {
     Names,
     /// Rebuilds the file's tree.
     Extents,
-    /// Drops the damaged parts of the inode's history.
-    History,
-    /// Records in the inode's history that a revert has cost some snapshots a part of it.
+    /// Drops the damaged parts of the inode's archive.
+    Archive,
+    /// Records in the inode's archive that a revert has cost some snapshots a part of it.
     SnapshotGap,
     /// Drops the damaged accounts of the quotas.
     QuotaFile,
@@ -121,7 +121,7 @@ impl fmt::Display for Change {
                      run 'pulsar quota ack'"
                 )
             }
-            Change::History => write!(
+            Change::Archive => write!(
                 f,
                 "drop the damaged blocks from its snapshots; reading them there fails"
             ),
@@ -170,11 +170,11 @@ impl FileSystem {
                     {
                         Change::Inode
                     }
-                    Problem::History(_) => Change::History,
+                    Problem::Archive(_) => Change::Archive,
                     Problem::Fields(_) | Problem::Tree(_) | Problem::WrongPointer(_)
                         if self.is_removed(*ino).await =>
                     {
-                        Change::History
+                        Change::Archive
                     }
                     Problem::Fields(_) => Change::Fields,
                     Problem::CounterTooLow(seq) => Change::Counter(*seq),
@@ -303,8 +303,8 @@ impl FileSystem {
                 .run_rounds(spared, found, is_whole, announce, progress)
                 .await?;
             let snapshots = fs.disk().snapshots();
-            let has_histories = !snapshots.all.is_empty() || snapshots.unswept.is_some();
-            if fs.disk().awaits_repair() && has_histories {
+            let has_archives = !snapshots.all.is_empty() || snapshots.unswept.is_some();
+            if fs.disk().awaits_repair() && has_archives {
                 let continuity = Continuity::begin(fs.disk());
                 tried.extend(Box::pin(fs.settle_claims(is_whole, progress)).await?);
                 continuity.flush(fs.disk()).await?;
@@ -340,9 +340,9 @@ impl FileSystem {
                     .any(|before| (before.0, &before.1) == (*ino, change))
             });
 
-            // Each other change of an inode adds to its history, and fails if that is damaged.
-            if plan.iter().any(|(_, change)| *change == Change::History) {
-                plan.retain(|(_, change)| *change == Change::History);
+            // Each other change of an inode adds to its archive, and fails if that is damaged.
+            if plan.iter().any(|(_, change)| *change == Change::Archive) {
+                plan.retain(|(_, change)| *change == Change::Archive);
             }
 
             // An inode's name may turn up in a later round, and it says more about the inode.
@@ -395,10 +395,10 @@ impl FileSystem {
             Change::Child(name) => Some(name.entry.ino),
             change => matches!(change, Change::Root | Change::Inode).then_some(*ino),
         };
-        let histories = self
-            .search_histories(&plan.iter().filter_map(replaced).collect(), progress)
+        let archives = self
+            .search_archives(&plan.iter().filter_map(replaced).collect(), progress)
             .await?;
-        let past = |ino| histories.get(&ino).copied();
+        let past = |ino| archives.get(&ino).copied();
         let mut tried = Vec::new();
 
         for (ino, change) in plan {
@@ -430,7 +430,7 @@ impl FileSystem {
                     self.rebuild_extents(ino, files.remove(&ino), is_whole)
                         .await
                 }
-                Change::History => self.mend_history(ino, is_whole).await,
+                Change::Archive => self.mend_archive(ino, is_whole).await,
                 Change::QuotaFile => self.mend_quota_file(ino, is_whole).await,
             };
 

@@ -1,4 +1,4 @@
-//! Counts the reads and seeks of jobs on large directories, long histories and aged file systems.
+//! Counts the reads and seeks of jobs on large directories, long archives and aged file systems.
 
 use super::world::{World, WorldOptions};
 use super::{in_virtual_time, snapshots};
@@ -205,7 +205,7 @@ fn reads_for_a_change(snapshots: usize) -> Vec<u64> {
     reads
 }
 
-/// Each count gets a file of its own, because the second restore of a file reads its whole history.
+/// Each count gets a file of its own, because the second restore of a file reads its whole archive.
 #[test]
 fn old_snapshots_cost_a_change_little() {
     let costs = [3, 30].map(reads_for_a_change);

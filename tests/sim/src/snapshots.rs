@@ -565,7 +565,7 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
 
     // A crash can leak the other kinds.
     let is_left =
-        |kind| kind == Kind::Removed || !faults && matches!(kind, Kind::History | Kind::Kept);
+        |kind| kind == Kind::Removed || !faults && matches!(kind, Kind::Archive | Kind::Kept);
     if let Some(left) = used_blocks(world, &fs)
         .await
         .map_err(text)?

@@ -164,7 +164,7 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
                 let epoch = version.epoch();
                 let counter = version.0 as u64;
                 say!(
-                    "{place}: {:?}, owner {owner}, offset {}, version {epoch}.{counter}",
+                    "{place}: {}, owner {owner}, offset {}, version {epoch}.{counter}",
                     tag.kind,
                     tag.offset
                 );

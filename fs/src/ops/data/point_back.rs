@@ -17,8 +17,8 @@ use super::{blocks_of, check_file};
 use crate::ops::Locks;
 use crate::ops::time::next_timestamp;
 use crate::planted::{self, Bug};
+use crate::store::archive::{Archive, ArchivePlace, Record, mark, marked_for};
 use crate::store::extent::{self, RESIDUE, Run};
-use crate::store::history::{History, HistoryPlace, Record, mark, marked_for};
 use crate::store::inode::{Inode, RETURNED};
 use crate::store::transaction::{Duty, Source};
 use crate::{FileSystem, Ino, Result};
@@ -41,19 +41,19 @@ impl FileSystem {
         &self,
         inode: &Inode,
         run: &Run,
-        history: Option<&History>,
+        archive: Option<&Archive>,
         snapshot: &Snapshot,
     ) -> Result<bool> {
-        let mut returned = match history {
-            Some(history) if inode.flags & RETURNED != 0 => {
-                history
+        let mut returned = match archive {
+            Some(archive) if inode.flags & RETURNED != 0 => {
+                archive
                     .overlapping(Source::disk(self.disk()), run.extent())
                     .await?
             }
             _ => Vec::new(),
         };
         returned.retain(|(_, record)| {
-            record.place == HistoryPlace::Returned && record.serves(snapshot.number)
+            record.place == ArchivePlace::Returned && record.serves(snapshot.number)
         });
 
         let tags = self.disk().dated_tags(run.extent()).await?;
@@ -92,7 +92,7 @@ impl FileSystem {
 
         let mut inode = self.load(work.tx.source(), ino).await?;
         check_file(&inode)?;
-        let mut history = History::of(work.tx.source(), &inode).await?;
+        let mut archive = Archive::of(work.tx.source(), &inode).await?;
         let mut taken = Vec::new();
         let mut refused = Vec::new();
         for run in runs {
@@ -104,7 +104,7 @@ impl FileSystem {
                     .is_empty();
             if is_hole
                 && self
-                    .is_intact(&inode, run, history.as_ref(), snapshot)
+                    .is_intact(&inode, run, archive.as_ref(), snapshot)
                     .await?
             {
                 taken.push(*run);
@@ -117,11 +117,11 @@ impl FileSystem {
             return Ok(refused);
         }
 
-        // The next commit may add records, and reads the history from the disk for that. So these
+        // The next commit may add records, and reads the archive from the disk for that. So these
         // changes need a commit of their own.
-        if let Some(history) = &mut history {
+        if let Some(archive) = &mut archive {
             for run in &taken {
-                history.release(&mut work.tx, run.extent()).await?;
+                archive.release(&mut work.tx, run.extent()).await?;
             }
         }
 
@@ -205,7 +205,7 @@ impl FileSystem {
         self.show_in_tags(ino).await?;
 
         let inode = self.load(work.tx.source(), ino).await?;
-        let Some(mut history) = History::of(work.tx.source(), &inode)
+        let Some(mut archive) = Archive::of(work.tx.source(), &inode)
             .await?
             .filter(|_| inode.flags & RETURNED != 0)
         else {
@@ -213,7 +213,7 @@ impl FileSystem {
         };
 
         for record in records {
-            let stored = history.overlapping(work.tx.source(), record.blocks).await?;
+            let stored = archive.overlapping(work.tx.source(), record.blocks).await?;
             let Some((key, _)) = stored.into_iter().find(|(_, stored)| stored == record) else {
                 continue;
             };
@@ -226,7 +226,7 @@ impl FileSystem {
                 tag.kind == Kind::Data && marked_for(inode.generation, *tag) == record.first
             };
             if tags.iter().all(is_marked) && points_to(work.tx.source(), &inode, record).await? {
-                history.drop_copy(&mut work.tx, key, record).await?;
+                archive.drop_copy(&mut work.tx, key, record).await?;
             }
         }
 

@@ -116,14 +116,14 @@ async fn mount(image: Image, life: i64) -> Fs {
         .unwrap()
 }
 
-async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
+async fn check_state(image: Image, dir: Ino, archive: &[Tree], context: &str) {
     let fs = mount(image.clone(), 2).await;
     let found = tree(&fs, dir).await;
     let generation =
         |place: &Option<(u64, Bytes)>| place.as_ref().map(|(generation, _)| *generation);
     for (at, place) in found.iter().enumerate() {
         assert!(
-            history
+            archive
                 .iter()
                 .any(|tree| generation(&tree[at]) == generation(place)),
             "name {at} after {context}"
@@ -133,7 +133,7 @@ async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
             continue;
         };
 
-        let versions: Vec<&Bytes> = history
+        let versions: Vec<&Bytes> = archive
             .iter()
             .flatten()
             .flatten()
@@ -217,14 +217,14 @@ async fn every_crash_of_short_workloads_is_harmless() {
             .map(|digit| number / OPERATIONS.pow(digit) % OPERATIONS)
             .collect();
         let fs = mount(base.clone(), 1).await;
-        let mut history = vec![tree(&fs, dir).await];
+        let mut archive = vec![tree(&fs, dir).await];
         fs.memory().record();
 
         for (operation, byte) in operations.iter().zip(1..) {
             if perform(&fs, dir, *operation, byte).await.is_err() {
                 continue 'workloads;
             }
-            history.push(tree(&fs, dir).await);
+            archive.push(tree(&fs, dir).await);
         }
 
         let graph = Graph::new(&fs.memory().recorded());
@@ -232,7 +232,7 @@ async fn every_crash_of_short_workloads_is_harmless() {
             check_state(
                 graph.image(&base, &state),
                 dir,
-                &history,
+                &archive,
                 &format!("{operations:?}, versions {state:?}"),
             )
             .await;

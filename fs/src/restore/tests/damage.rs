@@ -154,12 +154,12 @@ async fn random_losses_let_no_restore_lie() {
     }
 }
 
-/// The file is unchanged, a write has healed it, or a repair has dropped a leaf of its history.
+/// The file is unchanged, a write has healed it, or a repair has dropped a leaf of its archive.
 async fn restore_a_hurt_file() {
     for (kind, is_written) in [
         (Kind::Data, false),
         (Kind::Data, true),
-        (Kind::History, true),
+        (Kind::Archive, true),
     ] {
         let mut scene = Scene::new(&[2048]).await;
         let file = scene.scattered_file().await;
@@ -174,7 +174,7 @@ async fn restore_a_hurt_file() {
             }
             lost.clear();
         }
-        if kind == Kind::History {
+        if kind == Kind::Archive {
             scene.lose_last(file, kind);
             scene.fs.repair_all().await.unwrap();
         }

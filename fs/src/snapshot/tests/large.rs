@@ -1,7 +1,7 @@
-//! Searches in histories with many leaves, while a writer splits them.
+//! Searches in archives with many leaves, while a writer splits them.
 
 use crate::Ino;
-use crate::store::history::{History, Record};
+use crate::store::archive::{Archive, Record};
 use crate::store::transaction::Source;
 use crate::testing::fixture::{CutOff, Fixture, fixture};
 use crate::upkeep::frozen::Frozen;
@@ -20,7 +20,7 @@ async fn scribble(f: &Fixture, image: Ino, random: &mut Prng, count: u64) {
 }
 
 /// An image with five snapshots. The last ones have changed only a few leaves.
-async fn with_history(random: &mut Prng) -> (Fixture, Ino) {
+async fn with_archive(random: &mut Prng) -> (Fixture, Ino) {
     let f = fixture(&[8000]).await;
     let image = f.file(b"image").await;
     let contents = vec![1; (BLOCKS * super::BLOCK) as usize];
@@ -36,8 +36,8 @@ async fn with_history(random: &mut Prng) -> (Fixture, Ino) {
 async fn all_records(f: &Fixture, image: Ino) -> Vec<Record> {
     let source = Source::disk(&f.disk);
     let inode = f.fs.inode(image).await.unwrap();
-    let history = History::of(source, &inode).await.unwrap().unwrap();
-    let records = history.records(source, 0, usize::MAX).await.unwrap();
+    let archive = Archive::of(source, &inode).await.unwrap().unwrap();
+    let records = archive.records(source, 0, usize::MAX).await.unwrap();
     records.into_iter().map(|(_, record)| record).collect()
 }
 
@@ -64,7 +64,7 @@ async fn with_splits<T>(
 #[tokio::test]
 async fn splits_hide_no_change() {
     for step in 0.. {
-        let (f, image) = with_history(&mut Prng::new(1)).await;
+        let (f, image) = with_archive(&mut Prng::new(1)).await;
         let all = f.disk.snapshots();
         let (older, newer) = (&all.all[2], &all.all[4]);
         let mut expected = all_records(&f, image).await;
@@ -90,7 +90,7 @@ async fn splits_hide_no_change() {
 #[tokio::test]
 async fn splits_hide_no_unneeded_record() {
     for step in 0.. {
-        let (f, image) = with_history(&mut Prng::new(1)).await;
+        let (f, image) = with_archive(&mut Prng::new(1)).await;
         let deleted = f.disk.snapshots().all[2].clone();
         f.disk
             .change_snapshots(|all| all.delete(&[deleted.number].into()));

@@ -12,7 +12,7 @@ use super::{Both, Change, Difference, Judged, Name, Pair, Side, TOP, Which, data
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
-use crate::store::history::{Record, RepairMark};
+use crate::store::archive::{Record, RepairMark};
 use crate::store::inode::{FileKind, Ino, Inode};
 use crate::store::transaction::Source;
 use crate::transfer::record::Path;
@@ -50,11 +50,11 @@ impl Precautions {
     }
 }
 
-/// What the history of an inode says about the time between two snapshots.
+/// What the archive of an inode says about the time between two snapshots.
 #[derive(Default)]
 pub(super) struct Past {
     pub(super) records: Vec<Record>,
-    /// The gravest mark. An unreadable history counts as a gap.
+    /// The gravest mark. An unreadable archive counts as a gap.
     pub(super) mark: Option<RepairMark>,
 }
 
@@ -224,9 +224,9 @@ impl Pair<'_> {
         Ok(())
     }
 
-    /// Reads the history of an inode that both snapshots have.
+    /// Reads the archive of an inode that both snapshots have.
     pub(super) async fn past_of(&self, old: &Inode, new: &Inode) -> Result<Past> {
-        // Flat inodes are compared without their history. But a repair that replaces an inode can
+        // Flat inodes are compared without their archive. But a repair that replaces an inode can
         // leave a flat one, and then gives it a new time of birth.
         if is_flat(old) || is_flat(new) {
             return Ok(Past {

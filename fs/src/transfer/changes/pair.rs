@@ -38,7 +38,7 @@ pub(in crate::transfer) struct Pair<'a> {
     pub(super) older: Snapshot,
     pub(super) newer: Snapshot,
     pub(super) older_side: Which,
-    /// The present inodes that the comparison has come to, and the roots of their histories.
+    /// The present inodes that the comparison has come to, and the roots of their archives.
     pub(super) stored: Frozen,
     /// The lacks of the target, if the stream can mend them.
     pub(super) lacks: Option<&'a Lacks>,
@@ -195,7 +195,7 @@ impl<'a> Pair<'a> {
         &mut self,
         progress: Progress<'_>,
     ) -> Result<Vec<Change>> {
-        self.live.require_true_histories()?;
+        self.live.require_true_archives()?;
         let mut pending = Box::pin(self.candidates(progress)).await?;
         self.add_unchanged_candidates(&mut pending).await?;
 
@@ -285,7 +285,7 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    /// Reads both versions of some inodes and of their directories, and the roots of the histories
+    /// Reads both versions of some inodes and of their directories, and the roots of the archives
     /// that `compare_versions` needs.
     async fn preload(&mut self, inodes: &[Ino]) {
         let mut with_trees = BTreeSet::from_iter(inodes.iter().copied());

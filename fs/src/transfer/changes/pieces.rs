@@ -1,8 +1,8 @@
 //! Finds the parts of a file that a receiver needs, from the runs of its versions.
 
 use crate::planted::{self, Bug};
+use crate::store::archive::{ArchivePlace, Record};
 use crate::store::extent::Run;
-use crate::store::history::{HistoryPlace, Record};
 use crate::store::inode::{Body, FileKind, Inode};
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::Kind;
@@ -160,8 +160,8 @@ pub(super) fn overwritten_ranges(records: &[Record], runs: &[Run]) -> Vec<Range<
     let mut ranges = Vec::new();
     for record in records.iter().filter(|record| record.kind == Kind::Data) {
         match record.place {
-            HistoryPlace::Stays => {}
-            HistoryPlace::Lost if !planted::is(Bug::LostBlockIsUnchanged) => {
+            ArchivePlace::Stays => {}
+            ArchivePlace::Lost if !planted::is(Bug::LostBlockIsUnchanged) => {
                 let parts = runs.iter().filter_map(|run| run.part_in(record.blocks));
                 ranges.extend(parts.map(|part| part.at..part.end()));
             }

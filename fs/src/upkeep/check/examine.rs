@@ -232,12 +232,12 @@ impl<'a> Examiner<'a> {
             };
             let wrong = self.unconfirmed(piece).await?.wrong;
             if let Some(block) = wrong.into_iter().find(is_current) {
-                let in_history =
-                    Problem::History(FsError::corrupt(block, "it does not belong there"));
+                let in_archive =
+                    Problem::Archive(FsError::corrupt(block, "it does not belong there"));
                 self.report.add(
                     ino,
-                    if let PartPlace::History(_) = place {
-                        in_history
+                    if let PartPlace::Archive(_) = place {
+                        in_archive
                     } else {
                         Problem::WrongPointer(block)
                     },

@@ -42,7 +42,7 @@ pub enum Problem {
     Fields(FsError),
     /// The list of the inode's blocks in snapshots is damaged, or names a block that is not the
     /// inode's.
-    History(FsError),
+    Archive(FsError),
     /// The inode points to a block that does not exist, or whose tag names another owner, kind or
     /// offset.
     WrongPointer(BlockNo),
@@ -127,7 +127,7 @@ impl fmt::Display for Problem {
             Problem::Inode(error) | Problem::Tree(error) | Problem::Fields(error) => {
                 f.write_str(&cause(error))
             }
-            Problem::History(error) => {
+            Problem::Archive(error) => {
                 write!(f, "its versions in snapshots are damaged: {}", cause(error))
             }
             Problem::WrongPointer(block) => {

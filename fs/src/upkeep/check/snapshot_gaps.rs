@@ -1,12 +1,12 @@
 //! Finds the snapshots that lack a part of an inode for good.
 //!
 //! A program can overwrite a lost block, and a repair can replace a lost inode. The disks are
-//! healthy afterwards, but the snapshots have got no copy. Only the inode's history shows that.
+//! healthy afterwards, but the snapshots have got no copy. Only the inode's archive shows that.
 
 use super::damage;
 use crate::error::Result;
 use crate::ops::{FileSystem, load_even_removed};
-use crate::store::history::{History, HistoryPlace, Record};
+use crate::store::archive::{Archive, ArchivePlace, Record};
 use crate::store::inode::{Ino, Inode, LOST_PAST};
 use crate::store::transaction::Source;
 use cluster::BlockNo;
@@ -49,9 +49,9 @@ impl SnapshotGaps {
         }
     }
 
-    /// Takes note of a record of the inode's history.
+    /// Takes note of a record of the inode's archive.
     pub(super) fn add(&mut self, record: &Record) {
-        if record.place == HistoryPlace::Lost && record.repair_mark().is_none() {
+        if record.place == ArchivePlace::Lost && record.repair_mark().is_none() {
             let served = record.first..=record.last;
             for number in self.snapshots.covering(self.place, served) {
                 self.lost.insert(number, record.blocks.start);
@@ -71,7 +71,7 @@ impl SnapshotGaps {
             return Ok(BTreeSet::new());
         }
 
-        // The rest of the check reports an inode or a history that cannot be read.
+        // The rest of the check reports an inode or an archive that cannot be read.
         Ok(damage(self.without_copies(fs).await)?.unwrap_or_default())
     }
 
@@ -79,12 +79,12 @@ impl SnapshotGaps {
         let _tokens = fs.tokens(&[(self.ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(fs.disk());
         let inode = load_even_removed(source, self.ino).await?;
-        let history = History::of(source, &inode).await?;
+        let archive = Archive::of(source, &inode).await?;
 
         let mut confirmed = BTreeSet::new();
         for (&number, &block) in &self.lost {
-            let has_copy = match &history {
-                Some(history) => history.copies(source, &[block], number).await?[0].is_some(),
+            let has_copy = match &archive {
+                Some(archive) => archive.copies(source, &[block], number).await?[0].is_some(),
                 None => false,
             };
             if !has_copy && number > inode.age.born {

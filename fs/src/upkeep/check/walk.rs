@@ -9,11 +9,11 @@
 use super::{Name, Problem, damage};
 use crate::error::{FsError, Result};
 use crate::ops::{attribute_blocks, load_even_removed, xattr};
+use crate::store::archive::{Archive, Record};
 use crate::store::btree::{Node, Rooted};
 use crate::store::directory::{Bucket, Listed, NameHash};
 use crate::store::extent::{RESIDUE, Run};
 use crate::store::format::{BODY_LEN, FILE_SIZE_MAX};
-use crate::store::history::{History, Record};
 use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::Source;
 use crate::store::{btree, parents};
@@ -57,8 +57,8 @@ pub(super) enum PartPlace {
     Fields,
     /// The leaf that covers this key.
     Leaf(u64),
-    /// The leaf of its history that covers this key.
-    History(u64),
+    /// The leaf of its archive that covers this key.
+    Archive(u64),
 }
 
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ pub(super) struct Part {
     pub(super) place: PartPlace,
     pub(super) records: Vec<Parent>,
     pub(super) pointers: Vec<Pointer>,
-    /// The records of a history's leaf. `pointers` has their blocks too.
+    /// The records of an archive's leaf. `pointers` has their blocks too.
     pub(super) kept: Vec<Record>,
     pub(super) names: Vec<Listed>,
     pub(super) problems: Vec<Problem>,
@@ -89,8 +89,8 @@ impl Part {
             PartPlace::Leaf(key) => {
                 damage(part.read_leaf(source, inode, key).await)?.map_err(Problem::Tree)
             }
-            PartPlace::History(key) => {
-                damage(part.read_history(source, inode, key).await)?.map_err(Problem::History)
+            PartPlace::Archive(key) => {
+                damage(part.read_archive(source, inode, key).await)?.map_err(Problem::Archive)
             }
         };
         part.problems.extend(problem.err());
@@ -193,19 +193,19 @@ impl Part {
         Ok(())
     }
 
-    async fn read_history(&mut self, source: Source<'_>, inode: &Inode, from: u64) -> Result<()> {
-        let Some(history) = History::of(source, inode).await? else {
+    async fn read_archive(&mut self, source: Source<'_>, inode: &Inode, from: u64) -> Result<()> {
+        let Some(archive) = Archive::of(source, inode).await? else {
             return Ok(());
         };
 
-        let visit = btree::visit(source, &history, from).await;
+        let visit = btree::visit(source, &archive, from).await;
         self.next = visit.next;
         self.points_to(
             visit
                 .entered
                 .into_iter()
-                .chain((from == 0).then(|| history.home())),
-            inode.tag(Kind::History, 0),
+                .chain((from == 0).then(|| archive.home())),
+            inode.tag(Kind::Archive, 0),
         );
 
         let leaf = visit.leaf?;
@@ -213,7 +213,7 @@ impl Part {
             let record = leaf
                 .value(index)
                 .and_then(|value| Record::decode(leaf.key(index), &value));
-            let record = record.ok_or(FsError::corrupt(history.home(), "a record is damaged"))?;
+            let record = record.ok_or(FsError::corrupt(archive.home(), "a record is damaged"))?;
             self.kept.push(record);
             self.pointers.extend(
                 record
@@ -297,15 +297,15 @@ impl<'a> Walk<'a> {
         };
 
         let mut part = Part::read(Source::disk(disk), &inode, place).await?;
-        if let PartPlace::History(_) = place {
-            self.next = part.next.map(PartPlace::History);
+        if let PartPlace::Archive(_) = place {
+            self.next = part.next.map(PartPlace::Archive);
             return Ok(Some(part));
         }
 
         self.next = part
             .next
             .map(PartPlace::Leaf)
-            .or(inode.age.history.map(|_| PartPlace::History(0)));
+            .or(inode.age.archive.map(|_| PartPlace::Archive(0)));
         if inode.age.until.is_some() {
             // Its names count only in snapshots.
             part.records = Vec::new();

@@ -12,9 +12,9 @@
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, attribute_blocks, load_even_removed};
 use crate::planted::{self, Bug};
+use crate::store::archive::{Archive, Record};
 use crate::store::btree::Rooted;
 use crate::store::extent::Run;
-use crate::store::history::{History, Record};
 use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::sweep::NO_OWNER;
 use crate::store::transaction::{Duty, Source, read_each};
@@ -198,8 +198,8 @@ impl FileSystem {
             for block in structures(source, &inode).await? {
                 leaks.remove(&block);
             }
-            if let Some(history) = History::of(source, &inode).await? {
-                for node in &history.nodes(source).await? {
+            if let Some(archive) = Archive::of(source, &inode).await? {
+                for node in &archive.nodes(source).await? {
                     leaks.remove(node);
                 }
 
@@ -212,7 +212,7 @@ impl FileSystem {
                         leaks.remove(&block);
                     }
                 };
-                history.visit(source, 0..u64::MAX, &mut keep).await?;
+                archive.visit(source, 0..u64::MAX, &mut keep).await?;
             }
 
             let mut from = 0;
@@ -238,8 +238,8 @@ impl FileSystem {
         if let Some(inode) = self.owner(ino).await? {
             let source = Source::disk(self.disk());
             blocks.extend(structures(source, &inode).await?);
-            if let Some(history) = History::of(source, &inode).await? {
-                blocks.extend(history.nodes(source).await?);
+            if let Some(archive) = Archive::of(source, &inode).await? {
+                blocks.extend(archive.nodes(source).await?);
             }
         }
         drop(tokens);
@@ -309,19 +309,19 @@ pub(super) async fn in_place(
     blocks: &[(BlockNo, Tag)],
 ) -> Result<usize> {
     let count = in_use(source, inode, blocks).await?;
-    let history = History::of(source, inode).await?;
+    let archive = Archive::of(source, inode).await?;
     if count > 0 {
         return Ok(count);
     }
 
-    // The inode does not use the first block, but its history may.
-    let Some(((block, tag), history)) = blocks.first().zip(history) else {
+    // The inode does not use the first block, but its archive may.
+    let Some(((block, tag), archive)) = blocks.first().zip(archive) else {
         return Ok(0);
     };
 
-    if tag.kind == Kind::History {
-        return Ok((*block == history.home()
-            || btree::path(source, &history, tag.offset)
+    if tag.kind == Kind::Archive {
+        return Ok((*block == archive.home()
+            || btree::path(source, &archive, tag.offset)
                 .await?
                 .contains(block))
         .into());
@@ -345,7 +345,7 @@ pub(super) async fn in_place(
     } else {
         *block
     };
-    history.around(source, key, &mut note).await?;
+    archive.around(source, key, &mut note).await?;
     Ok(count)
 }
 

@@ -1,6 +1,6 @@
 //! Gives each block one owner again after a revert.
 //!
-//! A block that an inode gives up under a snapshot passes to a record of its history. If a revert
+//! A block that an inode gives up under a snapshot passes to a record of its archive. If a revert
 //! brings the inode's pointer back, both claim the block, and its next removal adds a second
 //! record. The expiry would then free it twice, and the second time it may hold other data.
 
@@ -8,7 +8,7 @@ use super::inodes::commit;
 use super::{Change, IsWhole, Tried};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, attribute_blocks, load_even_removed};
-use crate::store::history::{History, HistoryPlace, Record, WINDOW, end_of_window, window_of};
+use crate::store::archive::{Archive, ArchivePlace, Record, WINDOW, end_of_window, window_of};
 use crate::store::inode::{FileKind, Ino, Inode};
 use crate::store::sweep::Changed;
 use crate::store::transaction::{Duty, Source};
@@ -28,7 +28,7 @@ pub(crate) async fn parts_in_use(
     let block = record.blocks.start;
     let has_tree = inode.root().is_ok();
     let is_used = match record.kind {
-        _ if record.place != HistoryPlace::Stays => false,
+        _ if record.place != ArchivePlace::Stays => false,
         Kind::Data if has_tree && inode.kind() == FileKind::File => {
             let end = record.offset.saturating_add(record.blocks.len.into());
             let runs = extent::map(source, inode, record.offset, end).await?;
@@ -59,11 +59,11 @@ struct Conflict {
 async fn conflict_in(
     source: Source<'_>,
     inode: &Inode,
-    history: &History,
+    archive: &Archive,
     window: Extent,
 ) -> Result<Option<Conflict>> {
-    let mut records = history.overlapping(source, window).await?;
-    records.retain(|(_, record)| record.place == HistoryPlace::Stays);
+    let mut records = archive.overlapping(source, window).await?;
+    records.retain(|(_, record)| record.place == ArchivePlace::Stays);
 
     let mut in_use = BTreeSet::new();
     let mut claims = BTreeMap::<BlockNo, Record>::new();
@@ -102,7 +102,7 @@ async fn conflict_in(
 }
 
 impl FileSystem {
-    /// Settles the claims of all histories. The live structures must be repaired. Returns the
+    /// Settles the claims of all archives. The live structures must be repaired. Returns the
     /// inodes for which the space has not sufficed.
     pub(super) async fn settle_claims(
         &self,
@@ -115,14 +115,14 @@ impl FileSystem {
             let (done, total) = all.progress();
             progress("checking the histories", done, total);
             for (_, tag) in batch {
-                if (tag.kind, tag.offset) != (Kind::History, 0) {
+                if (tag.kind, tag.offset) != (Kind::Archive, 0) {
                     continue;
                 }
-                // The check reports a damaged history, and a full file system must open again.
+                // The check reports a damaged archive, and a full file system must open again.
                 let ino = Ino(tag.owner);
                 match damage(self.settle_claims_of(ino, is_whole).await) {
                     Err(error @ FsError::NoSpace) => {
-                        failed.push((ino, Change::History, Err(error)))
+                        failed.push((ino, Change::Archive, Err(error)))
                     }
                     settled => drop(settled?),
                 }
@@ -137,10 +137,10 @@ impl FileSystem {
             let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
             let mut work = self.begin_for(Duty::Bare, &mut locks).await?;
             let inode = load_even_removed(work.tx.source(), ino).await?;
-            let Some(mut history) = History::of(work.tx.source(), &inode).await? else {
+            let Some(mut archive) = Archive::of(work.tx.source(), &inode).await? else {
                 return Ok(());
             };
-            let Some((key, record)) = history.records(work.tx.source(), from, 1).await?.pop()
+            let Some((key, record)) = archive.records(work.tx.source(), from, 1).await?.pop()
             else {
                 return Ok(());
             };
@@ -149,15 +149,15 @@ impl FileSystem {
                 start: window_of(record.blocks.start),
                 len: WINDOW,
             };
-            if let Some(conflict) = conflict_in(work.tx.source(), &inode, &history, window).await? {
+            if let Some(conflict) = conflict_in(work.tx.source(), &inode, &archive, window).await? {
                 // After a crash in between, the blocks have leaked, and the collector records them.
                 let mut gone = Vec::new();
                 for key in conflict.keys {
-                    let removal = btree::remove(&mut work.tx, &mut history, key, &[]).await?;
+                    let removal = btree::remove(&mut work.tx, &mut archive, key, &[]).await?;
                     gone.extend(removal.map(After::Write));
                 }
                 for record in &conflict.settled {
-                    history.add(&mut work.tx, record, &gone).await?;
+                    archive.add(&mut work.tx, record, &gone).await?;
                 }
                 commit(work, is_whole).await?;
             }

@@ -14,9 +14,9 @@ use super::IsWhole;
 use super::inodes::commit;
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
+use crate::store::archive::RepairMark;
 use crate::store::continuity::Continuity;
 use crate::store::directory::{self, Bucket};
-use crate::store::history::RepairMark;
 use crate::store::inode::{Body, Ino, MENDED, Parent};
 use crate::store::sweep::Sweep;
 use crate::store::transaction::{Duty, Source};
@@ -121,7 +121,7 @@ impl FileSystem {
     }
 
     /// Whether a directory has lost the entry of a record. A name that is younger than its leaf
-    /// belongs to the history that a revert has abandoned. It may be that of a database's journal.
+    /// belongs to the lineage that a revert has abandoned. It may be that of a database's journal.
     async fn is_missing(&self, ino: Ino, record: Parent) -> Result<bool> {
         if self.has_entry(ino, record).await?.is_ok() {
             return Ok(false);

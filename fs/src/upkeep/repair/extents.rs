@@ -9,9 +9,9 @@ use super::inodes::{own_parent, store};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Work};
 use crate::planted::{self, Bug};
+use crate::store::archive::{Archive, ArchivePlace, Record, RepairMark};
 use crate::store::extent::Run;
 use crate::store::format::FILE_SIZE_MAX;
-use crate::store::history::{History, HistoryPlace, Record, RepairMark};
 use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED, RETURNED};
 use crate::store::sweep::{Sizes, Sweep, TAGS_MAX};
 use crate::store::transaction::Source;
@@ -241,11 +241,11 @@ impl FileSystem {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(self.disk());
         let mut kept = BTreeMap::new();
-        if let Ok(Some(history)) =
-            damage(async { History::of(source, &self.load(source, ino).await?).await }.await)?
+        if let Ok(Some(archive)) =
+            damage(async { Archive::of(source, &self.load(source, ino).await?).await }.await)?
         {
             let stays = |record: &Record| {
-                record.place == HistoryPlace::Stays && !planted::is(Bug::RepairIgnoresHistory)
+                record.place == ArchivePlace::Stays && !planted::is(Bug::RepairIgnoresArchive)
             };
             let mut note = |record: Record| {
                 if stays(&record) {
@@ -254,7 +254,7 @@ impl FileSystem {
             };
             // Blocks of a damaged part count as the file's. If that makes the tags ambiguous, the
             // repair says so.
-            let _ = damage(history.visit(source, 0..u64::MAX, &mut note).await)?;
+            let _ = damage(archive.visit(source, 0..u64::MAX, &mut note).await)?;
         }
 
         Ok(kept)

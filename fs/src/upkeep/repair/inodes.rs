@@ -1,8 +1,8 @@
 //! Repairs that change a single inode, entry or superblock.
 
 use super::IsWhole;
+use super::archives::Past;
 use super::directories::COUNTER_MARGIN;
-use super::histories::Past;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
 use crate::store::inode::{

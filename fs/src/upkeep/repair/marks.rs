@@ -1,16 +1,16 @@
-//! Leaves a [`RepairMark`] in the history of an inode that a repair changes.
+//! Leaves a [`RepairMark`] in the archive of an inode that a repair changes.
 //!
-//! Comparisons and restores learn from a history what has changed since a snapshot. Without the
+//! Comparisons and restores learn from an archive what has changed since a snapshot. Without the
 //! mark, they would take a dropped record for an unchanged block, and a lost block for the work of
 //! a program.
 //!
-//! Invariant: a mark is durable before the change that it announces, unless the history is too
+//! Invariant: a mark is durable before the change that it announces, unless the archive is too
 //! damaged to take it.
 
 use crate::error::Result;
 use crate::ops::{FileSystem, Locks, load_even_removed};
 use crate::planted::{self, Bug};
-use crate::store::history::{History, HistoryPlace, Record, RepairMark};
+use crate::store::archive::{Archive, ArchivePlace, Record, RepairMark};
 use crate::store::inode::{Ino, Inode, LOST_PAST};
 use crate::store::transaction::Duty;
 use crate::upkeep::check::damage;
@@ -19,7 +19,7 @@ use sld::{Extent, Mode};
 impl FileSystem {
     /// Marks an inode for all snapshots that see it.
     ///
-    /// The copies of the inode's own block lie beside the marks. If that part of the history is
+    /// The copies of the inode's own block lie beside the marks. If that part of the archive is
     /// damaged or gone, the snapshots cannot read the inode at all, so they need no mark.
     pub(super) async fn mark_repair(&self, ino: Ino, mark: RepairMark) -> Result<()> {
         if planted::is(Bug::RepairLeavesNoMark) {
@@ -32,7 +32,7 @@ impl FileSystem {
     }
 
     /// Marks an inode some of whose blocks have gone back to older versions. That changes neither
-    /// the inode nor its history, so no comparison would notice it.
+    /// the inode nor its archive, so no comparison would notice it.
     pub(crate) async fn mark_older_contents(&self, ino: Ino) -> Result<()> {
         let change = async {
             let (mut work, mut inode) = self.edit(ino).await?;
@@ -71,7 +71,7 @@ impl FileSystem {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
         let mut work = self.begin_for(Duty::Bare, &mut locks).await?;
         let inode = load_even_removed(work.tx.source(), ino).await?;
-        let Some(mut history) = History::of(work.tx.source(), &inode).await? else {
+        let Some(mut archive) = Archive::of(work.tx.source(), &inode).await? else {
             return Ok(false);
         };
 
@@ -88,21 +88,21 @@ impl FileSystem {
             },
             first,
             last,
-            place: HistoryPlace::Lost,
+            place: ArchivePlace::Lost,
             kind: mark.kind(),
             offset: 0,
         };
 
         let mut has_it = false;
         let mut note = |known: Record| has_it |= known == record;
-        history
+        archive
             .visit(work.tx.source(), RepairMark::keys(ino), &mut note)
             .await?;
         if has_it {
             return Ok(false);
         }
 
-        history.add(&mut work.tx, &record, &[]).await?;
+        archive.add(&mut work.tx, &record, &[]).await?;
         work.commit().await.map(|_| true)
     }
 }

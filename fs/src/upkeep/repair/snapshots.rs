@@ -1,10 +1,10 @@
-//! Makes the histories true again after a revert.
+//! Makes the archives true again after a revert.
 //!
-//! An overwrite under a snapshot changes the block, its copy, the history and the inode. These can
+//! An overwrite under a snapshot changes the block, its copy, the archive and the inode. These can
 //! lie in different mirrors, so a revert can keep the overwrite and undo the rest. The snapshot
 //! then cannot read the block, and a restore would take the file for unchanged. So this step
 //! follows each snapshot's pointers. A changed block without a record gets its stray copy back. If
-//! that has reverted too, the history records the loss, and the check reports it from then on.
+//! that has reverted too, the archive records the loss, and the check reports it from then on.
 //!
 //! Invariant: a stray copy gets at most one record. So an inode's newest snapshot comes first, and
 //! its record also serves the older ones.
@@ -14,9 +14,9 @@ use super::stray_copies::{StrayCopies, counters_of};
 use super::{Change, IsWhole, Tried};
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks, Work, attribute_blocks, load_even_removed};
+use crate::store::archive::{Archive, ArchivePlace, OldContents, Record, RepairMark, WINDOW};
 use crate::store::btree::{self, Rooted};
 use crate::store::extent::{self, Run};
-use crate::store::history::{History, HistoryPlace, OldContents, Record, RepairMark, WINDOW};
 use crate::store::inode::{FileKind, Ino, RETURNED};
 use crate::store::parents;
 use crate::store::sweep::{Sweep, TAGS_MAX};
@@ -43,7 +43,7 @@ fn lost(block: BlockNo, snapshot: SnapshotPoint, kind: Kind, offset: u64) -> Rec
         },
         first: snapshot,
         last: snapshot,
-        place: HistoryPlace::Lost,
+        place: ArchivePlace::Lost,
         kind,
         offset,
     }
@@ -52,7 +52,7 @@ fn lost(block: BlockNo, snapshot: SnapshotPoint, kind: Kind, offset: u64) -> Rec
 /// Adds the record of one copied block to others, and joins it to the last one if it can.
 fn append(records: &mut Vec<Record>, next: Record) {
     if let Some(last) = records.last_mut()
-        && let (HistoryPlace::Copy(copies), HistoryPlace::Copy(copy)) = (last.place, next.place)
+        && let (ArchivePlace::Copy(copies), ArchivePlace::Copy(copy)) = (last.place, next.place)
         && copy == BlockNo::new(copies.mirror, copies.index + last.blocks.len)
         && last.absorb(&Record {
             place: last.place,
@@ -73,7 +73,7 @@ struct Oldest {
     counter: u64,
 }
 
-/// The repair of one inode's history.
+/// The repair of one inode's archive.
 struct Mender<'a> {
     fs: &'a FileSystem,
     is_whole: IsWhole<'a>,
@@ -238,8 +238,8 @@ impl<'a> Mender<'a> {
         let _tokens = self.fs.tokens(&[(self.ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(self.fs.disk());
         let inode = load_even_removed(source, self.ino).await?;
-        if let Some(history) = History::of(source, &inode).await? {
-            for (_, record) in history.overlapping(source, blocks).await? {
+        if let Some(archive) = Archive::of(source, &inode).await? {
+            for (_, record) in archive.overlapping(source, blocks).await? {
                 if record.serves(snapshot.number) {
                     self.oldest.number = self.oldest.number.max(record.first);
                 }
@@ -298,8 +298,8 @@ impl<'a> Mender<'a> {
         let tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let source = Source::disk(self.fs.disk());
         let inode = load_even_removed(source, ino).await?;
-        let mut known = match History::of(source, &inode).await? {
-            Some(history) => history.copies(source, &blocks, snapshot.number).await?,
+        let mut known = match Archive::of(source, &inode).await? {
+            Some(archive) => archive.copies(source, &blocks, snapshot.number).await?,
             None => vec![None; blocks.len()],
         };
         let has_returned = self.confirm_returns(&blocks, &mut known).await?;
@@ -323,7 +323,7 @@ impl<'a> Mender<'a> {
                 found.has_lost = true;
                 continue;
             };
-            let place = HistoryPlace::Copy(copy);
+            let place = ArchivePlace::Copy(copy);
             append(
                 &mut records,
                 Record {
@@ -335,9 +335,9 @@ impl<'a> Mender<'a> {
         }
 
         if !records.is_empty() {
-            let (mut work, mut history) = self.edit_history().await?;
+            let (mut work, mut archive) = self.edit_archive().await?;
             for record in &records {
-                history.add(&mut work.tx, record, &[]).await?;
+                archive.add(&mut work.tx, record, &[]).await?;
             }
             commit(work, self.is_whole).await?;
             found.has_added = true;
@@ -384,40 +384,40 @@ impl<'a> Mender<'a> {
         commit(work, self.is_whole).await
     }
 
-    /// Records that some snapshots lack a part of the inode. The record names the history's root,
+    /// Records that some snapshots lack a part of the inode. The record names the archive's root,
     /// which never has a copy, because a torn tree or a million lost blocks have no better name.
     async fn record_gap(&self, first: SnapshotPoint, last: SnapshotPoint) -> Result<()> {
-        let (mut work, mut history) = self.edit_history().await?;
+        let (mut work, mut archive) = self.edit_archive().await?;
         let gap = Record {
             last,
-            ..lost(history.home(), first, Kind::Data, 0)
+            ..lost(archive.home(), first, Kind::Data, 0)
         };
-        let known = history.overlapping(work.tx.source(), gap.blocks).await?;
+        let known = archive.overlapping(work.tx.source(), gap.blocks).await?;
         if known.iter().any(|(_, record)| *record == gap) {
             return Ok(());
         }
 
-        history.add(&mut work.tx, &gap, &[]).await?;
+        archive.add(&mut work.tx, &gap, &[]).await?;
         commit(work, self.is_whole).await
     }
 
-    /// Begins a change of the inode's history. Makes a new one if the old one has reverted.
-    async fn edit_history(&self) -> Result<(Work<'a>, History)> {
+    /// Begins a change of the inode's archive. Makes a new one if the old one has reverted.
+    async fn edit_archive(&self) -> Result<(Work<'a>, Archive)> {
         let mut locks = Locks::new([(self.ino.object(), Mode::Exclusive)]);
         let mut work = self.fs.begin_for(Duty::Bare, &mut locks).await?;
         let mut inode = load_even_removed(work.tx.source(), self.ino).await?;
-        if let Some(history) = History::of(work.tx.source(), &inode).await? {
-            return Ok((work, history));
+        if let Some(archive) = Archive::of(work.tx.source(), &inode).await? {
+            return Ok((work, archive));
         }
 
         let home = work.tx.alloc(Some(self.ino.block()), 1).await?.start;
-        let history = History::empty(&inode, home);
-        let root = work.tx.push(history.write_root(&[]));
-        inode.age.history = Some(home);
+        let archive = Archive::empty(&inode, home);
+        let root = work.tx.push(archive.write_root(&[]));
+        inode.age.archive = Some(home);
         let pointer = inode.write(&mut work.tx, &[After::Write(root)]);
-        // The newest version of a history's root must imply the inode's pointer to it.
-        work.tx.push(history.write_root(&[After::Write(pointer)]));
-        Ok((work, history))
+        // The newest version of an archive's root must imply the inode's pointer to it.
+        work.tx.push(archive.write_root(&[After::Write(pointer)]));
+        Ok((work, archive))
     }
 }
 

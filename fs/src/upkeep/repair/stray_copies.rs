@@ -7,7 +7,7 @@
 
 use crate::error::Result;
 use crate::ops::FileSystem;
-use crate::store::history::{LATE_COPY, window_of};
+use crate::store::archive::{LATE_COPY, window_of};
 use crate::store::inode::Ino;
 use crate::store::sweep::{Sweep, by_owner};
 use crate::upkeep::check::{Progress, damage};
@@ -16,7 +16,7 @@ use cluster::config::SnapshotPoint;
 use sld::{Disk, Extent, Kind, Tag, each_dated_tag};
 use std::collections::BTreeMap;
 
-/// Stray copies of adjacent blocks, within one window of the history.
+/// Stray copies of adjacent blocks, within one window of the archive.
 #[derive(Clone, Copy, Debug)]
 struct StrayRun {
     originals: Extent,

@@ -1,4 +1,4 @@
-//! Finds the inodes and histories that have changed since a snapshot.
+//! Finds the inodes and archives that have changed since a snapshot.
 
 use crate::api::{MirrorError, Newer};
 use crate::message::{Reply, Request};

@@ -113,7 +113,7 @@ impl DiskReader {
                     let kind = slot.tag.kind;
                     let note = if applied { "" } else { ", skipped" };
                     line(format!(
-                        "  {mirror}:{index}, length {}: {kind:?}, version {}{note}",
+                        "  {mirror}:{index}, length {}: {kind}, version {}{note}",
                         slot.len,
                         show(slot.version)
                     ));

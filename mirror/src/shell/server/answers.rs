@@ -144,7 +144,7 @@ pub(super) async fn changed(
     Ok(Reply::Changed(changes))
 }
 
-/// Reports the inodes and histories with a counter above `counter`, in the next region that may have
+/// Reports the inodes and archives with a counter above `counter`, in the next region that may have
 /// any.
 pub(super) async fn newer(copy: &Copy, first: u32, counter: u64) -> Reply {
     let area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);

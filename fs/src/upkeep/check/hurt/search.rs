@@ -127,13 +127,13 @@ impl<'a> Search<'a> {
             self.note_reused(&inode, &part);
             self.match_entries(ino, &part);
             self.match_pointers(&inode, &part, &mut file).await?;
-            if let PartPlace::Leaf(1..) | PartPlace::History(1..) = part.place {
+            if let PartPlace::Leaf(1..) | PartPlace::Archive(1..) = part.place {
                 tell();
             }
         }
 
-        // A restore moves pointers from the history to the tree, against the direction of the walk.
-        if inode.age.history.is_some()
+        // A restore moves pointers from the archive to the tree, against the direction of the walk.
+        if inode.age.archive.is_some()
             && let Ok(now) = damage(peek(disk, ino).await)?
         {
             let is_restored = now.flags & RETURNED != 0;
@@ -181,7 +181,7 @@ impl<'a> Search<'a> {
         file: &mut HurtFile,
     ) -> Result<()> {
         let ino = inode.ino;
-        let is_history = matches!(part.place, PartPlace::History(_));
+        let is_archive = matches!(part.place, PartPlace::Archive(_));
         for record in &part.kept {
             if let Some((blocks, _)) = record.owned(ino)
                 && self.count(ino, blocks, false, file)
@@ -194,13 +194,13 @@ impl<'a> Search<'a> {
 
         let mut used = Vec::new();
         for pointer in &part.pointers {
-            if !is_history || pointer.tag.kind == Kind::History {
+            if !is_archive || pointer.tag.kind == Kind::Archive {
                 used.push((pointer.blocks, pointer.tag.kind != Kind::Data));
             }
         }
         for problem in &part.problems {
             self.has_gaps |= *problem == Problem::Mended;
-            if let Problem::Fields(error) | Problem::Tree(error) | Problem::History(error) = problem
+            if let Problem::Fields(error) | Problem::Tree(error) | Problem::Archive(error) = problem
             {
                 self.has_gaps = true;
                 if let FsError::Disk(DiskError::Corrupt(block)) = error {
@@ -213,7 +213,7 @@ impl<'a> Search<'a> {
             if !self.count(ino, blocks, is_metadata, file) {
                 continue;
             }
-            if is_history {
+            if is_archive {
                 file.possible_snapshots
                     .extend(self.snapshots_with(inode, 0));
             } else {

@@ -105,7 +105,7 @@ async fn lost_tags_hide_no_changed_file() {
     p.fs.memory().lose_tag(p.data_block(2));
     assert_eq!(diff().await.unwrap().len(), 1, "data is no inode");
 
-    p.fs.memory().lose_tag(p.block_of(Kind::History, p.file));
+    p.fs.memory().lose_tag(p.block_of(Kind::Archive, p.file));
     p.fs.memory().lose_tag(p.file.block());
     let lines = diff().await.unwrap();
     assert!(

@@ -14,7 +14,7 @@ use cluster::BlockNo;
 use sld::{Kind, Tag};
 
 const PAGE: u64 = cluster::BLOCK_SIZE as u64;
-/// A file with this many scattered pages has several nodes in its tree and in its history.
+/// A file with this many scattered pages has several nodes in its tree and in its archive.
 const PAGES: u64 = 240;
 
 fn page(version: u8, number: u64) -> Vec<u8> {
@@ -398,21 +398,21 @@ async fn random_faults_of_the_target_stop_nothing() {
     }
 }
 
-/// A program heals a file with a write, or a repair drops a leaf of its history.
+/// A program heals a file with a write, or a repair drops a leaf of its archive.
 async fn hide_changes() {
-    for loses_history in [false, true] {
+    for loses_archive in [false, true] {
         let mut sites = Sites::new().await;
         let file = sites.write("database", b"").await;
         sites.write_pages(file, 1).await;
         sites.run().await;
         let old = Tree::of(&sites.f.fs).await.unwrap();
 
-        if !loses_history {
+        if !loses_archive {
             sites.lose_last(file, Kind::Data);
         }
         sites.write_pages(file, 2).await;
-        if loses_history {
-            sites.lose_last(file, Kind::History);
+        if loses_archive {
+            sites.lose_last(file, Kind::Archive);
             sites.f.fs.repair_all().await.unwrap();
         }
 

@@ -211,7 +211,7 @@ async fn torn_snapshots_show_no_false_holes() {
     }
 }
 
-/// The inode and its history revert, so only the block itself shows that it has changed.
+/// The inode and its archive revert, so only the block itself shows that it has changed.
 #[tokio::test]
 async fn restores_notice_overwrites_that_reverts_hide() {
     for has_lost_copy in [false, true] {

@@ -321,7 +321,7 @@ async fn restored_blocks_fool_no_later_snapshot() {
     judge(&reverted, second, "the second").await;
 }
 
-/// The history says that the old contents are back, and the block or the inode does not know.
+/// The archive says that the old contents are back, and the block or the inode does not know.
 #[tokio::test]
 async fn half_a_restore_fools_no_other() {
     for undone in [Kind::Data, Kind::Inode] {

@@ -1,4 +1,4 @@
-//! An inode's history: the blocks that it has overwritten or freed while a snapshot saw them.
+//! An inode's archive: the blocks that it has overwritten or freed while a snapshot saw them.
 //! `docs/internals/format.md` has the bytes.
 //!
 //! Invariants:
@@ -34,7 +34,7 @@ pub(crate) const LATE_COPY: u32 = 1 << 31;
 
 /// Where snapshots find the blocks of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HistoryPlace {
+pub(crate) enum ArchivePlace {
     /// The inode has overwritten the blocks. Their copies begin here.
     Copy(BlockNo),
     /// The inode has given the blocks up, and they stay where they are.
@@ -61,7 +61,7 @@ impl RepairMark {
     /// The kind in its record.
     pub(crate) fn kind(self) -> Kind {
         match self {
-            RepairMark::Gap => Kind::History,
+            RepairMark::Gap => Kind::Archive,
             RepairMark::Rebuilt => Kind::Kept,
         }
     }
@@ -101,7 +101,7 @@ pub(crate) struct Record {
     pub(crate) blocks: Extent,
     pub(crate) first: SnapshotPoint,
     pub(crate) last: SnapshotPoint,
-    pub(crate) place: HistoryPlace,
+    pub(crate) place: ArchivePlace,
     /// The kind and the offset in the tag of the first block.
     pub(crate) kind: Kind,
     pub(crate) offset: u64,
@@ -115,7 +115,7 @@ impl Record {
     /// The mark that this record stands for, if it is one.
     pub(crate) fn repair_mark(&self) -> Option<RepairMark> {
         let mut marks = [RepairMark::Gap, RepairMark::Rebuilt].into_iter();
-        marks.find(|mark| self.place == HistoryPlace::Lost && self.kind == mark.kind())
+        marks.find(|mark| self.place == ArchivePlace::Lost && self.kind == mark.kind())
     }
 
     /// Whether a snapshot needs this record of an inode. One that this node does not know yet may.
@@ -168,24 +168,24 @@ impl Record {
             birth: self.first.0,
         };
         match self.place {
-            HistoryPlace::Copy(start) => Some((
+            ArchivePlace::Copy(start) => Some((
                 Extent {
                     start,
                     ..self.blocks
                 },
                 tag(Kind::Kept, self.blocks.start.pack()),
             )),
-            HistoryPlace::Stays => Some((self.blocks, tag(self.kind, self.offset))),
-            HistoryPlace::Lost | HistoryPlace::Returned => None,
+            ArchivePlace::Stays => Some((self.blocks, tag(self.kind, self.offset))),
+            ArchivePlace::Lost | ArchivePlace::Returned => None,
         }
     }
 
     fn encode(&self) -> Vec<u8> {
         let place = match self.place {
-            HistoryPlace::Copy(start) => start.pack(),
-            HistoryPlace::Stays => self.blocks.start.pack(),
-            HistoryPlace::Lost => 0,
-            HistoryPlace::Returned => u64::MAX,
+            ArchivePlace::Copy(start) => start.pack(),
+            ArchivePlace::Stays => self.blocks.start.pack(),
+            ArchivePlace::Lost => 0,
+            ArchivePlace::Returned => u64::MAX,
         };
         let first = self.first.0.to_le_bytes();
         let last = self.last.0.to_le_bytes();
@@ -214,10 +214,10 @@ impl Record {
             len: get_u16(value, 16).into(),
         };
         let place = match BlockNo::unpack(get_u64(value, 8)) {
-            place if place == blocks.start => HistoryPlace::Stays,
-            place if place.pack() == 0 => HistoryPlace::Lost,
-            place if place.pack() == u64::MAX => HistoryPlace::Returned,
-            place => HistoryPlace::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
+            place if place == blocks.start => ArchivePlace::Stays,
+            place if place.pack() == 0 => ArchivePlace::Lost,
+            place if place.pack() == u64::MAX => ArchivePlace::Returned,
+            place => ArchivePlace::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
         };
         let first = SnapshotPoint(get_u32(value, 0));
         let last = SnapshotPoint(get_u32(value, 4));
@@ -258,13 +258,13 @@ pub(crate) fn end_of_window(key: u64) -> u64 {
 
 /// The tree of one inode's records.
 #[derive(Clone, Debug)]
-pub(crate) struct History {
+pub(crate) struct Archive {
     owner: (Ino, u64),
     home: BlockNo,
     root: Node,
 }
 
-impl Rooted for History {
+impl Rooted for Archive {
     fn owner(&self) -> (Ino, u64) {
         self.owner
     }
@@ -274,7 +274,7 @@ impl Rooted for History {
     }
 
     fn node_kind(&self) -> Kind {
-        Kind::History
+        Kind::Archive
     }
 
     fn has_bounds(&self) -> bool {
@@ -307,31 +307,31 @@ impl Rooted for History {
     }
 }
 
-impl History {
-    /// A history without records, in memory.
-    pub(crate) fn empty(inode: &Inode, home: BlockNo) -> History {
-        History {
+impl Archive {
+    /// An archive without records, in memory.
+    pub(crate) fn empty(inode: &Inode, home: BlockNo) -> Archive {
+        Archive {
             owner: (inode.ino, inode.generation),
             home,
             root: Node::empty(0, BODY_LEN),
         }
     }
 
-    /// Reads the root of an inode's history, if it has one.
-    pub(crate) async fn of(source: Source<'_>, inode: &Inode) -> Result<Option<History>> {
-        let Some(home) = inode.age.history else {
+    /// Reads the root of an inode's archive, if it has one.
+    pub(crate) async fn of(source: Source<'_>, inode: &Inode) -> Result<Option<Archive>> {
+        let Some(home) = inode.age.archive else {
             return Ok(None);
         };
         let bytes = source.read(inode.object(), home).await?;
-        History::decode((inode.ino, inode.generation), home, &bytes).map(Some)
+        Archive::decode((inode.ino, inode.generation), home, &bytes).map(Some)
     }
 
-    /// Decodes the root of a history. The owner is an inode and its generation.
-    pub(crate) fn decode(owner: (Ino, u64), home: BlockNo, bytes: &Block) -> Result<History> {
+    /// Decodes the root of an archive. The owner is an inode and its generation.
+    pub(crate) fn decode(owner: (Ino, u64), home: BlockNo, bytes: &Block) -> Result<Archive> {
         let root = Node::empty(0, BODY_LEN);
-        let mut history = History { owner, home, root };
-        history.root = btree::decode_block(bytes, home, &history)?;
-        Ok(history)
+        let mut archive = Archive { owner, home, root };
+        archive.root = btree::decode_block(bytes, home, &archive)?;
+        Ok(archive)
     }
 
     /// All records, if the root holds them itself and they are sound.
@@ -461,15 +461,15 @@ impl History {
                     {
                         let skipped = block.index - record.blocks.start.index;
                         *found = match record.place {
-                            HistoryPlace::Copy(copy) => Some(OldContents::Copy {
+                            ArchivePlace::Copy(copy) => Some(OldContents::Copy {
                                 place: BlockNo::new(copy.mirror, copy.index + skipped),
                                 first: record.first,
                             }),
-                            HistoryPlace::Returned => found.or(Some(OldContents::Returned(mark(
+                            ArchivePlace::Returned => found.or(Some(OldContents::Returned(mark(
                                 self.owner.1,
                                 record.first,
                             )))),
-                            HistoryPlace::Stays | HistoryPlace::Lost => *found,
+                            ArchivePlace::Stays | ArchivePlace::Lost => *found,
                         };
                     }
                 };
@@ -513,7 +513,7 @@ impl History {
     /// until the file points to them.
     pub(crate) async fn release(&mut self, tx: &mut Transaction<'_>, blocks: Extent) -> Result<()> {
         for (key, record) in self.overlapping(tx.source(), blocks).await? {
-            if record.place != HistoryPlace::Stays {
+            if record.place != ArchivePlace::Stays {
                 continue;
             }
 
@@ -536,7 +536,7 @@ impl History {
         record: &Record,
     ) -> Result<()> {
         let returned = Record {
-            place: HistoryPlace::Returned,
+            place: ArchivePlace::Returned,
             ..*record
         };
 
@@ -570,7 +570,7 @@ impl History {
             .into_iter();
         let (key, old) = slots
             .find(|(_, old)| {
-                old.place != HistoryPlace::Stays && !old.is_needed(&snapshots, InodePlace::UNKNOWN)
+                old.place != ArchivePlace::Stays && !old.is_needed(&snapshots, InodePlace::UNKNOWN)
             })
             .ok_or(FsError::NoSpace)?;
         let replaced = btree::insert(tx, self, key, &new.encode(), 0, after).await?;

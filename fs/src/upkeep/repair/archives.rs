@@ -1,13 +1,13 @@
-//! Drops the damaged parts of histories, and of removed inodes. The live file stays as it is. Finds
-//! the histories of damaged inodes, so that their snapshots outlive them.
+//! Drops the damaged parts of archives, and of removed inodes. The live file stays as it is. Finds
+//! the archives of damaged inodes, so that their snapshots outlive them.
 
 use super::IsWhole;
 use super::inodes::commit;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, load_even_removed};
+use crate::store::archive::{Archive, PORTION, Record, RepairMark};
 use crate::store::btree;
 use crate::store::format::Time;
-use crate::store::history::{History, PORTION, Record, RepairMark};
 use crate::store::inode::{Age, FileKind, Ino, Inode};
 use crate::store::sweep::Changed;
 use crate::store::transaction::{Duty, Source, Transaction, read_each};
@@ -16,7 +16,7 @@ use cluster::BlockNo;
 use sld::{After, Block, Extent, Kind, Mode, Tag, each_tag};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The history of a damaged inode. Of several, the greatest is the right one.
+/// The archive of a damaged inode. Of several, the greatest is the right one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Past {
     pub(super) generation: u64,
@@ -39,26 +39,26 @@ impl Past {
         // The other nodes are too large for a root.
         Some(Past {
             generation,
-            level: btree::decode_block(bytes, root, &History::empty(&owner, root))
+            level: btree::decode_block(bytes, root, &Archive::empty(&owner, root))
                 .ok()?
                 .level(),
             root,
         })
     }
 
-    /// Gives the history to the inode that replaces its owner. A tag knows only the low half of a
+    /// Gives the archive to the inode that replaces its owner. A tag knows only the low half of a
     /// generation.
     pub(super) fn pass_to(self, inode: &mut Inode) {
         if [self.generation, u64::from(self.generation as u32)].contains(&inode.generation) {
             inode.generation = self.generation;
-            inode.age.history = Some(self.root);
+            inode.age.archive = Some(self.root);
         }
     }
 }
 
 impl FileSystem {
-    /// Finds the histories of damaged inodes by their tags.
-    pub(super) async fn search_histories(
+    /// Finds the archives of damaged inodes by their tags.
+    pub(super) async fn search_archives(
         &self,
         inodes: &BTreeSet<Ino>,
         progress: Progress<'_>,
@@ -72,7 +72,7 @@ impl FileSystem {
             let (done, total) = all.progress();
             progress("searching for snapshots", done, total);
             let may_be_root = |tag: &Tag| {
-                (tag.kind, tag.offset) == (Kind::History, 0) && inodes.contains(&Ino(tag.owner))
+                (tag.kind, tag.offset) == (Kind::Archive, 0) && inodes.contains(&Ino(tag.owner))
             };
             for (block, tag) in batch.into_iter().filter(|(_, tag)| may_be_root(tag)) {
                 let read = read_each(self.disk(), &[block])
@@ -103,7 +103,7 @@ impl FileSystem {
             .is_ok_and(|inode| inode.age.until.is_some())
     }
 
-    pub(super) async fn mend_history(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
+    pub(super) async fn mend_archive(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         self.mark_repair(ino, RepairMark::Gap).await?;
 
         let mut next = Some(0);
@@ -115,15 +115,15 @@ impl FileSystem {
                 )
                 .await?;
             let inode = load_even_removed(work.tx.source(), ino).await?;
-            next = match damage(History::of(work.tx.source(), &inode).await)? {
-                Ok(Some(history)) => {
-                    self.mend_records(&mut work.tx, &inode, history, from)
+            next = match damage(Archive::of(work.tx.source(), &inode).await)? {
+                Ok(Some(archive)) => {
+                    self.mend_records(&mut work.tx, &inode, archive, from)
                         .await?
                 }
                 Ok(None) => None,
                 Err(_) => {
                     let mut inode = inode;
-                    inode.age.history = None;
+                    inode.age.archive = None;
                     self.note_lost_past(&mut inode);
                     inode.write(&mut work.tx, &[]);
                     None
@@ -142,22 +142,22 @@ impl FileSystem {
         &self,
         tx: &mut Transaction<'_>,
         inode: &Inode,
-        mut history: History,
+        mut archive: Archive,
         from: u64,
     ) -> Result<Option<u64>> {
-        if from == 0 && btree::mend(tx, &mut history, After::Block(inode.ino.block())).await? > 0 {
+        if from == 0 && btree::mend(tx, &mut archive, After::Block(inode.ino.block())).await? > 0 {
             return Ok(Some(0));
         }
 
         self.show_in_tags(inode.ino).await?;
-        let values = btree::range(tx.source(), &history, from, PORTION).await?;
+        let values = btree::range(tx.source(), &archive, from, PORTION).await?;
         for (key, value) in &values {
             let is_sound = match Record::decode(*key, value).map(|record| record.owned(inode.ino)) {
                 Some(Some((blocks, tag))) => self.may_have_tags(blocks, tag).await?,
                 decoded => decoded.is_some(),
             };
             if !is_sound {
-                btree::remove(tx, &mut history, *key, &[]).await?;
+                btree::remove(tx, &mut archive, *key, &[]).await?;
             }
         }
 

@@ -25,10 +25,10 @@ fn snapshots_keep_their_stored_bytes() {
     let mut lines = vec![format!("history key = {key:#x}")];
 
     for (name, place) in [
-        ("copy", HistoryPlace::Copy(elsewhere)),
-        ("stays", HistoryPlace::Stays),
-        ("lost", HistoryPlace::Lost),
-        ("returned", HistoryPlace::Returned),
+        ("copy", ArchivePlace::Copy(elsewhere)),
+        ("stays", ArchivePlace::Stays),
+        ("lost", ArchivePlace::Lost),
+        ("returned", ArchivePlace::Returned),
     ] {
         let record = Record {
             blocks: Extent { start, len: 3 },
@@ -44,7 +44,7 @@ fn snapshots_keep_their_stored_bytes() {
     }
 
     let age = Age {
-        history: Some(elsewhere),
+        archive: Some(elsewhere),
         born: SnapshotPoint(0x2122_2324),
         since: SnapshotPoint(0x3132_3334),
         until: Some(SnapshotPoint(0x4142_4344)),
