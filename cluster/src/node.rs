@@ -159,12 +159,12 @@ pub struct ColdStart {
     pub has_majority: bool,
 }
 
-/// A peer with another history of the cluster.
+/// A peer with another lineage of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OtherSide {
     /// The peer.
     pub node: NodeId,
-    /// The last epoch of its history.
+    /// The last epoch of its lineage.
     pub epoch: Epoch,
     /// Whether its side has a leader, and so a majority.
     pub has_leader: bool,

@@ -8,7 +8,7 @@
 //! Invariants: a receiver sees the newest value, and may skip older ones. After `changed` it sees a
 //! newer value than before. No waiter misses a change.
 //!
-//! Excludes: backpressure, and a history of values.
+//! Excludes: backpressure, and a queue of past values.
 
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 use std::sync::Arc;

@@ -39,7 +39,7 @@
 //! node. Joining nodes start with an empty one.
 
 mod counts;
-mod history;
+mod lineage;
 pub mod machine;
 pub mod membership;
 mod pulses;

@@ -10,7 +10,7 @@
 
 mod legacy;
 
-use crate::history::History;
+use crate::lineage::Lineage;
 use cluster::VecMap;
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
@@ -50,7 +50,7 @@ pub struct Machine {
     answers: VecMap<NodeId, Answers>,
     /// Its encoding precedes the rest, and has a feature bit.
     #[serde(skip)]
-    pub(crate) history: History,
+    pub(crate) lineage: Lineage,
 }
 
 /// The stored replies to one node.
@@ -103,11 +103,11 @@ impl Machine {
         Some(applied)
     }
 
-    /// Adds an applied entry to the history. `before` is the epoch before that entry.
+    /// Adds an applied entry to the lineage. `before` is the epoch before that entry.
     pub(crate) fn record(&mut self, index: u64, term: u64, data: &[u8], before: Epoch) {
-        if legacy::has_history(&self.config) {
+        if legacy::has_lineage(&self.config) {
             let begins_epoch = self.config.epoch != before;
-            self.history.record(index, term, data, begins_epoch);
+            self.lineage.record(index, term, data, begins_epoch);
         }
     }
 

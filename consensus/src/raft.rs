@@ -27,7 +27,7 @@ pub(crate) mod shape;
 mod voters;
 mod waiting;
 
-use crate::history::History;
+use crate::lineage::Lineage;
 use crate::machine::{Machine, Request};
 use crate::pulses::Pulse;
 use crate::store::{Batch, Hard, Saved, SnapshotData, Voters};
@@ -74,7 +74,7 @@ pub enum RaftWire {
     Report(Report),
     /// Asks for a `Report`.
     Inquiry,
-    /// Compares the histories of two nodes.
+    /// Compares the lineages of two nodes.
     Compare(Comparison),
     /// Tells the receiver what the sender remembers of it.
     Pulse(Pulse),
@@ -356,7 +356,7 @@ impl RaftCore {
             return self.campaign();
         }
 
-        // A node takes over a peer's history only while it follows no leader.
+        // A node takes over a peer's lineage only while it follows no leader.
         if is_due && raft.election_elapsed as u64 >= self.timing.election_ticks {
             self.raw.raft.leader_id = raft::INVALID_ID;
         }
@@ -916,19 +916,19 @@ pub fn bootstrap(config: Config, first: NodeId) -> Batch {
 /// Version 2 does not support leaving disks and nodes.
 const MACHINE_VERSION: u8 = 3;
 
-/// The feature bit of a state that begins with its history. The bits follow the version, and a
+/// The feature bit of a state that begins with its lineage. The bits follow the version, and a
 /// program refuses a state with a bit that it does not know.
-const HAS_HISTORY: u64 = 1 << legacy::LEVELS_WITH_BITS.len();
-const FEATURES_KNOWN: u64 = HAS_HISTORY | (HAS_HISTORY - 1);
+const HAS_LINEAGE: u64 = 1 << legacy::LEVELS_WITH_BITS.len();
+const FEATURES_KNOWN: u64 = HAS_LINEAGE | (HAS_LINEAGE - 1);
 
 pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
     let levels = legacy::bits_of(machine.config.level);
-    if machine.history == History::default() {
+    if machine.lineage == Lineage::default() {
         bytes.extend_from_slice(&levels.to_le_bytes());
     } else {
-        bytes.extend_from_slice(&(levels | HAS_HISTORY).to_le_bytes());
-        postcard::to_extend(&machine.history, &mut bytes).ok()?;
+        bytes.extend_from_slice(&(levels | HAS_LINEAGE).to_le_bytes());
+        postcard::to_extend(&machine.lineage, &mut bytes).ok()?;
     }
 
     let encoded = postcard::to_extend(machine, &mut bytes)
@@ -976,8 +976,8 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
         )));
     }
 
-    let (history, body) = if features & HAS_HISTORY == 0 {
-        (History::default(), body)
+    let (lineage, body) = if features & HAS_LINEAGE == 0 {
+        (Lineage::default(), body)
     } else {
         postcard::take_from_bytes(body).map_err(RaftError::undecodable)?
     };
@@ -994,7 +994,7 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
             "a newer program has written it; use that one".into(),
         )),
         mut machine => {
-            machine.history = history;
+            machine.lineage = lineage;
             Ok(machine)
         }
     }

@@ -78,7 +78,7 @@ pub struct Choice {
 pub enum Purpose {
     /// The contents of files, and all structures that have no mirrors of their own.
     Data,
-    /// Inodes, directories and histories.
+    /// Inodes, directories and archives.
     Structures,
 }
 

@@ -271,14 +271,14 @@ pub enum Command {
         /// blake3 of the token's secret.
         token: [u8; 32],
     },
-    /// Like [`Command::MemoryLost`], for a node that has given up another history of this cluster.
+    /// Like [`Command::MemoryLost`], for a node that has given up another lineage of this cluster.
     /// Begins a new epoch, in which its disks start afresh.
     NodeRejoin {
         /// The node that returns.
         node: NodeId,
         /// The id of its new Raft state.
         memory: u32,
-        /// The numbers that the other history has used.
+        /// The numbers that the other lineage has used.
         used: UsedNumbers,
     },
 }

@@ -57,7 +57,7 @@ impl Config {
         }
         node.memory = memory;
 
-        // The history on its disks would otherwise count as a forgotten time, whose copies win.
+        // The lineage on its disks would otherwise count as a forgotten time, whose copies win.
         node.recovered = node.recovered.max(used.epoch);
         node.changed = self.epoch.max(used.epoch).next();
         self.continue_above(used);

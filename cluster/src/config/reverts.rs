@@ -1,7 +1,7 @@
 //! Remembers when each file system has last *reverted*: a mirror has continued with other contents
 //! than those that it has served.
 //!
-//! All that a node has read or changed before then belongs to an abandoned history. Each layer
+//! All that a node has read or changed before then belongs to an abandoned lineage. Each layer
 //! knows the epoch of what it has in memory, and asks [`Revert::abandons`].
 //!
 //! Invariants:
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The last revert of a file system. The default stands for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revert {
-    /// The first epoch of the history that counts.
+    /// The first epoch of the lineage that counts.
     pub epoch: Epoch,
     /// The newest snapshot point when the cluster has recorded the revert.
     pub snapshots: SnapshotPoint,

@@ -248,8 +248,8 @@ impl Config {
             }
             SiteCommand::Expect(every_s) => own.as_replica.every_s = *every_s,
             SiteCommand::DefaultSchedule(schedule) => {
-                let has_history = own.whole().any(|old| old.title.origin == Origin::Schedule);
-                if own.schedule.is_none() && !is_paused && !has_history {
+                let has_scheduled = own.whole().any(|old| old.title.origin == Origin::Schedule);
+                if own.schedule.is_none() && !is_paused && !has_scheduled {
                     own.schedule = Some(*schedule);
                     own.as_replica.has_default_schedule = true;
                 }
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_schedule_adopts_no_history() {
+    fn the_default_schedule_adopts_no_snapshots() {
         let command = SiteCommand::DefaultSchedule(Schedule::default());
         let mut config = config();
 

@@ -1,11 +1,11 @@
 //! The replicated states that releases before the last one have stored.
 
 use super::Machine;
-use crate::history::History;
+use crate::lineage::Lineage;
 use cluster::config::stored::Config2;
 use cluster::config::{Config, Level};
 
-const FIRST_WITH_HISTORY: Level = Level::old(12);
+const FIRST_WITH_LINEAGE: Level = Level::old(12);
 
 impl Machine {
     /// Decodes a state of version 1 or 2.
@@ -14,13 +14,13 @@ impl Machine {
         Ok(Machine {
             config: config.into(),
             answers,
-            history: History::default(),
+            lineage: Lineage::default(),
         })
     }
 }
 
-/// Whether the entry that has led to this configuration belongs to the history. All nodes must
+/// Whether the entry that has led to this configuration belongs to the lineage. All nodes must
 /// begin its chain with the same entry, whichever release has applied that one.
-pub(super) fn has_history(config: &Config) -> bool {
-    config.level >= FIRST_WITH_HISTORY
+pub(super) fn has_lineage(config: &Config) -> bool {
+    config.level >= FIRST_WITH_LINEAGE
 }

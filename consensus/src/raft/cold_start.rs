@@ -12,7 +12,7 @@
 //! - A node votes for no log that is older than its disks, not even after the command.
 //! - The command changes no vote and no copy.
 //!
-//! Excludes: the counts that show a restore (`counts`), and taking over a longer history (`past`).
+//! Excludes: the counts that show a restore (`counts`), and taking over a longer lineage (`past`).
 
 use super::past::{Comparison, ROUND_TICKS, Stamp};
 use super::{Quorum, RaftCore, RaftWire, Saving, Work, is_current, node};
@@ -368,7 +368,7 @@ impl RaftCore {
         node == self.me() || self.age.answers.contains_key(&node)
     }
 
-    /// The testimonies of the peers that answer, and share this node's history.
+    /// The testimonies of the peers that answer, and share this node's lineage.
     fn testimonies(&self) -> impl Iterator<Item = (NodeId, &Testimony)> {
         let answers = self.age.answers.iter();
         let shared = answers.filter(|(peer, _)| !self.is_split_from(**peer));
@@ -380,7 +380,7 @@ impl RaftCore {
         (!self.is_split_from(peer)).then_some(&answer.testimony)
     }
 
-    /// Whether a node that answers is from the past, or from another history.
+    /// Whether a node that answers is from the past, or from another lineage.
     fn is_restored(&self, node: NodeId) -> bool {
         let counter = &self.age.counter;
         if node == self.me() {

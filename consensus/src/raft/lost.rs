@@ -34,7 +34,7 @@ pub struct OnDisks {
     pub epoch: Epoch,
     copies: VecMap<[u8; 16], DiskCopy>,
     pub(crate) positions: DiskPositions,
-    /// The numbers that they have used, if the administrator has given their history up.
+    /// The numbers that they have used, if the administrator has given their lineage up.
     pub(crate) given_up: Option<UsedNumbers>,
 }
 
@@ -51,7 +51,7 @@ fn hash(config: &Config) -> Option<[u8; 16]> {
 }
 
 impl OnDisks {
-    /// Notes that the administrator has given up the history of all these disks. The node then
+    /// Notes that the administrator has given up the lineage of all these disks. The node then
     /// rejoins without its copies, and the cluster never continues from their configuration.
     pub fn give_up(&mut self) {
         let config = self.config.clone().unwrap_or_default();

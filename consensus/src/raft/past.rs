@@ -2,22 +2,22 @@
 //!
 //! The `raft` crate trusts that a node keeps each entry that it has acknowledged, and that an index
 //! and a term name one entry. A restored machine breaks both rules. So each message carries a
-//! [`Stamp`] of its sender's history, and this module screens it before the crate sees it.
+//! [`Stamp`] of its sender's lineage, and this module screens it before the crate sees it.
 //!
 //! Invariants:
 //! - A node from the past keeps its store and its vote, and catches up. So no majority is lost.
-//! - A node that follows no leader takes over a peer's longer history, if that begins with its own.
+//! - A node that follows no leader takes over a peer's longer lineage, if that begins with its own.
 //!   It then votes for no shorter log.
 //! - Two nodes whose applied entries differ take nothing from each other. The one with more entries
 //!   sees the difference, and tells the other.
 //!
-//! Excludes: the hashes (`history`), incarnations from the past (`pulses`), and when a new process
+//! Excludes: the hashes (`lineage`), incarnations from the past (`pulses`), and when a new process
 //! may vote (`cold_start`).
 
 use super::cold_start::{AgeNews, Testimony};
 use super::log::to_snapshot;
 use super::{RaftCore, RaftWire, decode_machine, node};
-use crate::history::{Mark, Tip};
+use crate::lineage::{Mark, Tip};
 use crate::store::SnapshotData;
 use cluster::ids::{Epoch, NodeId};
 use cluster::node::OtherSide;
@@ -34,7 +34,7 @@ pub(super) const ROUND_TICKS: u64 = 5;
 /// A peer counts as split off for so many ticks after the last proof.
 const SPLIT_TICKS: u64 = 10 * ROUND_TICKS;
 
-/// Names the history of a message's sender.
+/// Names the lineage of a message's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     pub(super) tip: Tip,
@@ -46,7 +46,7 @@ pub struct Stamp {
     has_leader: bool,
 }
 
-/// A message by which two nodes compare their histories.
+/// A message by which two nodes compare their lineages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comparison {
     /// The sender has no leader, answers a node without one, sends a request next, or asks the
@@ -56,19 +56,19 @@ pub enum Comparison {
     Ask(Stamp),
     /// The answer to `Ask`: the state after these entries.
     State(Box<SnapshotData>),
-    /// The sender has found that the two histories differ.
+    /// The sender has found that the two lineages differ.
     Split(Stamp),
     /// What the sender knows about the age of each store. It needs `Level::GUARDS`.
     Testimony(Box<Testimony>),
 }
 
-/// What a node knows of its peers' histories.
+/// What a node knows of its peers' lineages.
 #[derive(Default)]
 pub(super) struct Peers {
     ticks: u64,
     /// The last entry that each peer has applied.
     applied: VecMap<NodeId, Mark>,
-    /// The peers with another history, each with the tick of the last proof.
+    /// The peers with another lineage, each with the tick of the last proof.
     split: VecMap<NodeId, (OtherSide, u64)>,
     /// The peers that this node has asked in this round.
     pub(super) asked: VecSet<NodeId>,
@@ -83,25 +83,25 @@ fn stamp_of(message: &Message) -> Option<Stamp> {
 }
 
 impl RaftCore {
-    /// This node's stamp. `None` until its history has begun.
+    /// This node's stamp. `None` until its lineage has begun.
     pub(crate) fn stamp(&self) -> Option<Stamp> {
         let machine = self.newest_machine();
         Some(Stamp {
-            tip: machine.history.tip()?,
-            recovered_from: machine.history.recovered_from,
+            tip: machine.lineage.tip()?,
+            recovered_from: machine.lineage.recovered_from,
             base: None,
             epoch: machine.config.epoch,
             has_leader: self.has_leader(),
         })
     }
 
-    /// The peers whose history differs from that of this node.
+    /// The peers whose lineage differs from that of this node.
     pub(crate) fn other_sides(&self) -> Vec<OtherSide> {
         self.peers.split.values().map(|(side, _)| *side).collect()
     }
 
-    /// Whether a peer's requests may enter this log. A longer history may still turn out to differ.
-    pub(crate) fn shares_history_with(&self, peer: NodeId) -> bool {
+    /// Whether a peer's requests may enter this log. A longer lineage may still turn out to differ.
+    pub(crate) fn shares_lineage_with(&self, peer: NodeId) -> bool {
         let applied = self.peers.applied.get(&peer);
         let is_longer = applied.is_some_and(|mark| self.lacks(*mark));
         !is_longer && !self.peers.split.contains_key(&peer)
@@ -112,8 +112,8 @@ impl RaftCore {
         Some(self.peers.applied.get(&peer)?.index)
     }
 
-    /// Notes that a peer has lost its Raft state, and its history with it.
-    pub(crate) fn forget_history_of(&mut self, peer: NodeId) {
+    /// Notes that a peer has lost its Raft state, and its lineage with it.
+    pub(crate) fn forget_lineage_of(&mut self, peer: NodeId) {
         self.peers.applied.remove(&peer);
         self.peers.split.remove(&peer);
     }
@@ -157,7 +157,7 @@ impl RaftCore {
         }
     }
 
-    /// Handles a peer's message about its history.
+    /// Handles a peer's message about its lineage.
     pub(crate) fn compare(&mut self, from: NodeId, comparison: Comparison) {
         match comparison {
             Comparison::Show(stamp) => {
@@ -194,7 +194,7 @@ impl RaftCore {
 
     pub(super) fn read_stamp(&mut self, from: NodeId, stamp: &Stamp) {
         self.peers.applied.insert(from, stamp.tip.last);
-        let differs = |tip| self.newest_machine().history.contains(tip) == Some(false);
+        let differs = |tip| self.newest_machine().lineage.contains(tip) == Some(false);
         if differs(stamp.tip) || stamp.recovered_from.is_some_and(differs) {
             self.note_split(from, stamp);
             self.tell(from, Comparison::Split);
@@ -227,25 +227,25 @@ impl RaftCore {
         }
     }
 
-    /// Whether this node's history continues that of a peer.
+    /// Whether this node's lineage continues that of a peer.
     fn is_ahead_of(&self, stamp: &Stamp) -> bool {
         stamp.tip.last.index < self.newest_index()
-            && self.newest_machine().history.contains(stamp.tip) == Some(true)
+            && self.newest_machine().lineage.contains(stamp.tip) == Some(true)
     }
 
-    /// Whether a state continues this node's history with entries that its log lacks.
+    /// Whether a state continues this node's lineage with entries that its log lacks.
     fn needs(&self, state: &SnapshotData) -> bool {
         let Ok(machine) = decode_machine(&state.machine) else {
             return false;
         };
-        let Some(own) = self.machine.history.tip() else {
+        let Some(own) = self.machine.lineage.tip() else {
             return false;
         };
         let is_longer = machine
-            .history
+            .lineage
             .tip()
             .is_some_and(|other| self.lacks(other.last));
-        self.followed().is_none() && is_longer && machine.history.contains(own) == Some(true)
+        self.followed().is_none() && is_longer && machine.lineage.contains(own) == Some(true)
     }
 
     fn accept_offer(&mut self, state: SnapshotData) {
@@ -254,7 +254,7 @@ impl RaftCore {
             return;
         }
 
-        // A leader must not commit anything meanwhile, because that would fork the history.
+        // A leader must not commit anything meanwhile, because that would fork the lineage.
         let term = self.raw.raft.term.max(state.term);
         self.raw.raft.become_follower(term, INVALID_ID);
         self.peers.offered = Some(state);
@@ -288,7 +288,7 @@ impl RaftCore {
         self.peers.offered.is_some() || self.is_restoring()
     }
 
-    /// Whether this node lacks entries that a peer with its history has applied.
+    /// Whether this node lacks entries that a peer with its lineage has applied.
     pub(super) fn is_behind(&self) -> bool {
         self.awaits_state() || self.peers.applied.keys().any(|peer| self.lags(*peer))
     }
@@ -298,7 +298,7 @@ impl RaftCore {
         !self.is_split_from(peer) && applied.is_some_and(|mark| self.lacks(*mark))
     }
 
-    /// A member that has shown a longer history to the only voter, and has not sent its state yet.
+    /// A member that has shown a longer lineage to the only voter, and has not sent its state yet.
     pub(super) fn awaited_peer(&self) -> Option<NodeId> {
         if !self.is_only_voter() || self.has_leader() {
             return None;
@@ -470,9 +470,9 @@ impl RaftCore {
 
     /// The mark of an entry of the log, whether or not it is applied.
     fn mark(&self, index: u64) -> Option<Mark> {
-        let mut mark = self.machine.history.tip()?.last;
+        let mut mark = self.machine.lineage.tip()?.last;
         if index <= mark.index {
-            return self.machine.history.mark(index);
+            return self.machine.lineage.mark(index);
         }
         for entry in self.entries(mark.index, index)? {
             mark = mark.then(entry.index, entry.term, &entry.data);

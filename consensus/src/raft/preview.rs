@@ -9,9 +9,9 @@
 //!
 //! Invariants:
 //! - A preview never counts as an acknowledgement or a vote.
-//! - Each preview continues the history that the node has shown before, so the configuration never
+//! - Each preview continues the lineage that the node has shown before, so the configuration never
 //!   goes back.
-//! - The node's stamp names the preview, so its peers notice a history that lacks it.
+//! - The node's stamp names the preview, so its peers notice a lineage that lacks it.
 //!
 //! Excludes: when a node asks (`shell::driver::step_back`), and its votes after a restart with the
 //! old store (`cold_start`).
@@ -98,8 +98,8 @@ impl RaftCore {
             Err(error) => return tracing::warn!("cannot use the leader's state: {error}"),
         };
 
-        let own_tip = self.newest_machine().history.tip();
-        let continues = own_tip.is_some_and(|tip| machine.history.contains(tip) == Some(true));
+        let own_tip = self.newest_machine().lineage.tip();
+        let continues = own_tip.is_some_and(|tip| machine.lineage.contains(tip) == Some(true));
         if continues && state.index > self.newest_index() {
             self.offered_preview = Some(Preview { state, machine });
         }

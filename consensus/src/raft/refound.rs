@@ -169,7 +169,7 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         .max(saved.snapshot.index);
     let index = last + LEAP;
     let term = saved.hard.term + LEAP;
-    machine.history.leap(index, term, &me.0.to_le_bytes());
+    machine.lineage.leap(index, term, &me.0.to_le_bytes());
     let machine =
         encode_machine(&machine).ok_or_else(|| RaftError("it cannot be written".into()))?;
     let voters = Voters {

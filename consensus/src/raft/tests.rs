@@ -327,9 +327,9 @@ fn one_node_restarts_with_its_state() {
     net.start(1);
     net.run(30);
 
-    // The new term adds an entry to the history.
+    // The new term adds an entry to the lineage.
     let mut after = net.cores[&1].machine().clone();
-    after.history.clone_from(&before.history);
+    after.lineage.clone_from(&before.lineage);
     assert_eq!(after, before);
 }
 
@@ -427,7 +427,7 @@ fn a_late_node_gets_a_snapshot() {
 }
 
 #[test]
-fn random_crashes_and_cuts_keep_one_history() {
+fn random_crashes_and_cuts_keep_one_lineage() {
     for seed in 0..20 {
         let mut rng = Prng::new(seed);
         let mut net = Net::new();

@@ -122,9 +122,9 @@ struct Shared {
     note: OwnNote,
     store_position: Mutex<Option<StorePosition>>,
     rival: Mutex<Option<Rival>>,
-    /// The peers with another history.
+    /// The peers with another lineage.
     split: Mutex<Vec<OtherSide>>,
-    /// The stamp of this node's history, which precedes its requests.
+    /// The stamp of this node's lineage, which precedes its requests.
     stamp: Mutex<Option<Stamp>>,
     leader: watch::Sender<Option<NodeId>>,
     failed: watch::Sender<Option<String>>,

@@ -253,7 +253,7 @@ fn new_memory() -> Result<u32, StateError> {
 }
 
 /// Begins an empty store, with which the node asks to rejoin without its copies.
-pub(super) fn give_up_history(dir: &Path) -> Result<(), StateError> {
+pub(super) fn give_up_lineage(dir: &Path) -> Result<(), StateError> {
     // The note comes first, and counts only for the store that it names.
     let memory = new_memory()?;
     let note = dir.join(REJOIN_NOTE);
@@ -262,7 +262,7 @@ pub(super) fn give_up_history(dir: &Path) -> Result<(), StateError> {
     Ok(())
 }
 
-fn has_given_up_history(dir: &Path, memory: u32) -> Result<bool, StateError> {
+fn has_given_up_lineage(dir: &Path, memory: u32) -> Result<bool, StateError> {
     let note = dir.join(REJOIN_NOTE);
     match std::fs::read(&note) {
         Ok(bytes) => Ok(bytes == memory.to_le_bytes()),
@@ -318,7 +318,7 @@ impl StateDir {
     pub fn check_memory(mut self, dir: &Path, disks: OnDisks) -> Result<StateDir, StateError> {
         self.disks = disks;
         let saved = self.store.load()?;
-        let rejoins = saved.snapshot.index == 0 && has_given_up_history(dir, saved.memory)?;
+        let rejoins = saved.snapshot.index == 0 && has_given_up_lineage(dir, saved.memory)?;
         if rejoins {
             self.disks.give_up();
         }

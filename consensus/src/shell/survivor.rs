@@ -4,7 +4,7 @@
 //! - The node's daemon is stopped.
 //! - The previous state is kept beside the new one.
 
-use super::state::{StateDir, StateError, give_up_history, io, open};
+use super::state::{StateDir, StateError, give_up_lineage, io, open};
 use super::visit::Visit;
 use crate::raft::RaftWire;
 use crate::raft::lost::Report;
@@ -122,12 +122,12 @@ impl Survivor {
         })
     }
 
-    /// Gives up the node's history. At its next start, it rejoins the nodes that then run.
+    /// Gives up the node's lineage. At its next start, it rejoins the nodes that then run.
     ///
     /// # Errors
     /// If something cannot be written.
     pub fn rejoin(self) -> Result<(), StateError> {
-        give_up_history(&self.dir)
+        give_up_lineage(&self.dir)
     }
 
     /// Makes the node the only voter. Returns the path of its previous state.

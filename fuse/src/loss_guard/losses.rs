@@ -14,7 +14,7 @@
 //!   handle is closed. On a dead mount, only `/proc` shows that. Meanwhile other programs cannot
 //!   open the files for reading that it has mapped (`old_mappings`), or store into those that it
 //!   could map.
-//! - The history, by a revert: all handles that can write fail until they are closed. Their
+//! - The lineage, by a revert: all handles that can write fail until they are closed. Their
 //!   mappings keep other programs away as after a lost lock, and no acknowledgement ends that.
 //! - Any finished call:
 //!   - Each change by its session fails, until `BLOCKED_TIME` after the first refusal.

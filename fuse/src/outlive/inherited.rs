@@ -229,7 +229,7 @@ impl Context {
         self.review_directories();
         self.lose_unsaved_calls(&inherited.facts);
         if has_reverted {
-            self.abandon_history();
+            self.abandon_lineage();
         }
 
         if has_crashed {

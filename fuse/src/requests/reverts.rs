@@ -15,7 +15,7 @@ use sld::ObjectId;
 
 impl Context {
     /// Follows a revert. No program may change a file meanwhile.
-    pub(crate) fn abandon_history(&self) {
+    pub(crate) fn abandon_lineage(&self) {
         self.loss_guard.abandon_writers();
         self.give_up_locks();
         self.mappings.reverted();

@@ -222,7 +222,7 @@ impl MountUpcalls for Context {
     }
 
     fn reverted(&self) {
-        self.abandon_history();
+        self.abandon_lineage();
     }
 
     fn distrust(&self) -> Duration {

@@ -15,7 +15,7 @@ use failure::{Failure, Outcome, bail};
 pub fn protect_copies(config: &Config, findings: &Findings, command: &Command) -> Outcome<()> {
     match *command {
         Command::NodeRemove { node, accept_loss } if !accept_loss => {
-            require_same_history(config, findings, node)?;
+            require_same_lineage(config, findings, node)?;
             require_no_held_copy(config, node)?;
             require_no_sole_copy(config, node)
         }
@@ -36,7 +36,7 @@ pub fn protect_copies(config: &Config, findings: &Findings, command: &Command) -
     }
 }
 
-fn require_same_history(config: &Config, findings: &Findings, node: NodeId) -> Outcome<()> {
+fn require_same_lineage(config: &Config, findings: &Findings, node: NodeId) -> Outcome<()> {
     if findings.split.iter().any(|other| other.node == node) {
         bail!(
             "{} runs on the other side of a split, and may have files that this side lacks; \

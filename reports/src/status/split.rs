@@ -1,10 +1,10 @@
-//! The report of a cluster whose nodes have two histories.
+//! The report of a cluster whose nodes have two lineages.
 
 use super::{Problem, ProblemCode, Status, list, node_name};
 use cluster::node::OtherSide;
 use cluster::{Epoch, NodeId, VecSet, View};
 
-/// The nodes with one history.
+/// The nodes with one lineage.
 struct Side {
     names: Vec<String>,
     epoch: Epoch,
@@ -41,7 +41,7 @@ impl Side {
     }
 }
 
-/// The problem that shows both sides. `None` if no peer has another history.
+/// The problem that shows both sides. `None` if no peer has another lineage.
 pub(super) fn problem(status: &Status, view: &View, others: &[OtherSide]) -> Option<Problem> {
     let name = |node: &NodeId| node_name(&view.config, *node);
     let strangers: VecSet<NodeId> = others.iter().map(|other| other.node).collect();
@@ -51,7 +51,7 @@ pub(super) fn problem(status: &Status, view: &View, others: &[OtherSide]) -> Opt
         has_majority: others.iter().any(|other| other.has_leader),
     };
 
-    // A node outside a majority does not know who else shares its history.
+    // A node outside a majority does not know who else shares its lineage.
     let mut members = view.config.up();
     members.retain(|node| status.current && !strangers.contains(node));
     members.insert(view.me);

@@ -411,7 +411,7 @@ impl ResourceGroup<'_> {
             if !self.is_held() {
                 return Err(Reason::NodeDead);
             }
-            epoch = self.confirm_history(epoch)?;
+            epoch = self.confirm_lineage(epoch)?;
 
             let has_yielded = sent.yields.is_some_and(|serial| confirmed >= serial);
             if said.is_idle() && (said.has_given_up || has_yielded) {
@@ -491,7 +491,7 @@ impl ResourceGroup<'_> {
 
     /// Kills the programs if one of their file systems has reverted after an epoch. Otherwise
     /// returns the newest epoch up to which none has.
-    fn confirm_history(&self, since: Epoch) -> Result<Epoch, Reason> {
+    fn confirm_lineage(&self, since: Epoch) -> Result<Epoch, Reason> {
         let config = self.services.node.config();
         let Some(world) = self.services.world.borrow().clone() else {
             return Ok(since);

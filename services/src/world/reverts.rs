@@ -1,4 +1,4 @@
-//! Says which reverts end a term. A service has the abandoned history in its memory, so it must
+//! Says which reverts end a term. A service has the abandoned lineage in its memory, so it must
 //! start again.
 //!
 //! Each service depends on the catalog's file system too: after its revert, a new description can

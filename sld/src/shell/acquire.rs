@@ -83,7 +83,7 @@ impl PulsarDisk {
             generation,
             held: Wants::from(wants),
         };
-        self.check_history().ok()?;
+        self.check_lineage().ok()?;
         Some(TokenSet::new(tokens))
     }
 
@@ -110,7 +110,7 @@ impl PulsarDisk {
         if !node.serving() || self.gives_way(wants) || self.is_reverting() {
             return None;
         }
-        self.check_history().ok()?;
+        self.check_lineage().ok()?;
         if self.purpose != Purpose::Events {
             node.look(|t| {
                 for &(object, mode) in wants {

@@ -130,7 +130,7 @@ impl Disk for PulsarDisk {
             let node = &self.shared.node;
             loop {
                 let generation = node.wait_returned().await?;
-                self.check_history()?;
+                self.check_lineage()?;
                 if self.is_reverting() {
                     waiting_for(Cause::Cluster, pin!(tokio::time::sleep(LEASE_POLL))).await;
                     continue;
@@ -410,21 +410,21 @@ impl Disk for PulsarDisk {
     }
 
     fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
-        Box::pin(async move { self.in_history(self.shared.flush(targets).await) })
+        Box::pin(async move { self.in_lineage(self.shared.flush(targets).await) })
     }
 
     fn flush_quietly<'a>(
         &'a self,
         targets: &'a [FlushTarget],
     ) -> BoxFuture<'a, Result<(), DiskError>> {
-        Box::pin(async move { self.in_history(self.shared.flush_quietly(targets).await) })
+        Box::pin(async move { self.in_lineage(self.shared.flush_quietly(targets).await) })
     }
 
     fn flush_under_tokens<'a>(
         &'a self,
         targets: &'a [FlushTarget],
     ) -> BoxFuture<'a, Result<(), DiskError>> {
-        Box::pin(async move { self.in_history(self.shared.flush_under_tokens(targets).await) })
+        Box::pin(async move { self.in_lineage(self.shared.flush_under_tokens(targets).await) })
     }
 
     fn saved_until(&self, object: ObjectId) -> CommitMark {
@@ -570,14 +570,14 @@ impl StoredBlocks for PulsarDisk {
     ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
         Box::pin(async move {
             let reads = self.shared.node.mirrors.read(blocks.to_vec()).await;
-            self.in_history(reads.map_err(super::fetch::disk_error))
+            self.in_lineage(reads.map_err(super::fetch::disk_error))
         })
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
         Box::pin(async move {
             let tags = self.shared.node.mirrors.tags(first, count).await;
-            self.check_history()?;
+            self.check_lineage()?;
             match tags {
                 Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
                 Err(_) if self.shared.is_released(first.mirror) => {
@@ -597,7 +597,7 @@ impl StoredBlocks for PulsarDisk {
                 .tags(blocks.start, blocks.len)
                 .await
                 .map_err(super::fetch::disk_error)?;
-            self.check_history()?;
+            self.check_lineage()?;
             Ok(tags
                 .into_iter()
                 .map(|(tag, version)| (tag, version.counter()))
@@ -608,7 +608,7 @@ impl StoredBlocks for PulsarDisk {
     fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
         Box::pin(async move {
             let newer = self.shared.node.mirrors.newer(first, counter).await;
-            self.check_history()?;
+            self.check_lineage()?;
             match newer {
                 Err(_) if self.shared.is_released(first.mirror) => Ok(Newer {
                     next: u32::MAX,

@@ -609,7 +609,7 @@ impl Node {
                     }
                     s.view(now, &v, step);
                     for disk in &disks {
-                        disk.confirm_history(&v);
+                        disk.confirm_lineage(&v);
                     }
                 });
             }

@@ -85,7 +85,7 @@ impl DiskShared {
     /// Dates the disk's memory with a view's epoch, and ends a revert. That waits for the recovery
     /// of the mirrors, which may still find a disk from the past. Call this after the tokens have
     /// got the view.
-    pub(super) fn confirm_history(&self, view: &View) {
+    pub(super) fn confirm_lineage(&self, view: &View) {
         if view.member && view.recovered >= Layer::Mirror {
             let mut state = self.state.lock();
             state.epoch = state.epoch.max(view.epoch());
@@ -101,13 +101,13 @@ impl PulsarDisk {
     }
 
     /// Passes a result on, unless a revert has ended this handle.
-    pub(super) fn in_history<T>(&self, result: Result<T, DiskError>) -> Result<T, DiskError> {
-        self.check_history()?;
+    pub(super) fn in_lineage<T>(&self, result: Result<T, DiskError>) -> Result<T, DiskError> {
+        self.check_lineage()?;
         result
     }
 
     /// Fails if a revert has ended this handle. A reader asks after its read.
-    pub(super) fn check_history(&self) -> Result<(), DiskError> {
+    pub(super) fn check_lineage(&self) -> Result<(), DiskError> {
         let Some(epoch) = self.bound_to else {
             return Ok(());
         };

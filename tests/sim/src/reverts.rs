@@ -1,4 +1,4 @@
-//! Reverts a file system beneath working clients. Nothing of the abandoned history may reach the
+//! Reverts a file system beneath working clients. Nothing of the abandoned lineage may reach the
 //! kept one, also from a node that is absent or a copy that is in its resync.
 //!
 //! Each round writes a tree, sets copies of it aside, and lets clients change it. The file system
@@ -87,7 +87,7 @@ pub(super) fn shape(options: &mut WorldOptions) {
 /// Runs this many rounds.
 ///
 /// # Errors
-/// If a file differs from the kept history, or if a client pays although nothing has reverted.
+/// If a file differs from the kept lineage, or if a client pays although nothing has reverted.
 pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
     if !faults || world.len() < 3 {
         return Err("the mode 'reverts' needs faults and at least three nodes".into());
@@ -642,7 +642,7 @@ impl<'a> Round<'a> {
                 let found = self.read_dir(node, dir).await?;
                 if found != *kept {
                     return Err(format!(
-                        "{when}, {dir} on n{} differs from the kept history: {:?} for {:?}",
+                        "{when}, {dir} on n{} differs from the kept lineage: {:?} for {:?}",
                         node + 1,
                         sizes(&found),
                         sizes(kept)

@@ -4,7 +4,7 @@
 //! then reports a split. If that node has lost its Raft state, only the configuration on its disks
 //! still shows which copies were current in that time.
 //!
-//! Invariant: within one history, a node's last recovered epoch never falls. So no crash looks like
+//! Invariant: within one lineage, a node's last recovered epoch never falls. So no crash looks like
 //! a forgotten time.
 
 use super::{FIRST_EPOCH, HeldCopy};
@@ -92,7 +92,7 @@ impl Config {
         }
     }
 
-    /// A copy that was current in both histories has all writes, and so updates the others.
+    /// A copy that was current in both lineages has all writes, and so updates the others.
     fn prefer_copies(&mut self, mirror: MirrorId, current: &VecSet<DiskId>) {
         let in_sync = self.in_sync_disks(mirror);
         if !in_sync.iter().any(|disk| current.contains(disk)) {

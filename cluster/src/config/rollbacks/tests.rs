@@ -189,7 +189,7 @@ fn a_stand_in_names_no_side() {
 }
 
 #[test]
-fn only_other_contents_abandon_a_history() {
+fn only_other_contents_abandon_a_lineage() {
     for (kept, reverts) in [(FIRST, false), (SECOND, true)] {
         let mut config = cluster();
         let serving = config.epoch;
@@ -332,7 +332,7 @@ fn a_forgotten_absence_hides_no_loss() {
 }
 
 #[test]
-fn an_abandoned_history_is_not_forgotten() {
+fn an_abandoned_lineage_is_not_forgotten() {
     let abandoned = without_first();
     let mut config = cluster();
     stop_second(&mut config);

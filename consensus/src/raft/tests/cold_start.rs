@@ -352,7 +352,7 @@ fn a_note_exposes_an_old_store() {
 }
 
 #[test]
-fn a_peer_without_history_causes_no_wait() {
+fn a_peer_without_lineage_causes_no_wait() {
     let mut site = Site::of(2);
     site.power_failure();
     site.net.forget(2, 7);

@@ -48,17 +48,17 @@ fn rolled_back(seed: u64, rng: &mut Prng) -> Net {
 }
 
 #[test]
-fn the_longest_history_wins() {
-    // In the last seeds, the node with the longest history believes that it has a leader.
+fn the_longest_lineage_wins() {
+    // In the last seeds, the node with the longest lineage believes that it has a leader.
     for seed in (0..30).chain([128, 178, 346]) {
         let mut net = rolled_back(seed, &mut Prng::new(!seed));
         let longest = net.cores.values().max_by_key(|core| core.applied());
-        let tip = longest.unwrap().machine.history.tip().unwrap();
+        let tip = longest.unwrap().machine.lineage.tip().unwrap();
 
         net.run(80);
         change(&mut net, 200);
         for core in net.cores.values() {
-            assert_eq!(core.machine.history.contains(tip), Some(true), "{seed}");
+            assert_eq!(core.machine.lineage.contains(tip), Some(true), "{seed}");
             assert_eq!(core.machine.last_request(NodeId(1)).1, 200, "{seed}");
         }
     }

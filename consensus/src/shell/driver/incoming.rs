@@ -86,7 +86,7 @@ impl RaftTask {
     pub(super) fn take_message(&mut self, from: NodeId, wire: RaftWire) {
         match wire {
             RaftWire::Request(request) | RaftWire::Forwarded(request)
-                if self.holds_back(&request.command) || !self.core.shares_history_with(from) => {}
+                if self.holds_back(&request.command) || !self.core.shares_lineage_with(from) => {}
             RaftWire::Raft(bytes) => self.core.step(from, &bytes),
             RaftWire::Request(request) => self.take_request(from, request),
             RaftWire::Forwarded(request) => {

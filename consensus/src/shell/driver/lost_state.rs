@@ -23,7 +23,7 @@ pub(super) struct HeardReport {
 impl RaftTask {
     pub(super) fn take_report(&mut self, from: NodeId, report: Report) {
         if report.is_lost() {
-            self.core.forget_history_of(from);
+            self.core.forget_lineage_of(from);
         }
         let came = self.shared.clock.now();
         self.reports.insert(from, HeardReport { report, came });

@@ -106,7 +106,7 @@ impl RaftTask {
             self.disown_earlier_incarnations();
         }
 
-        // The numbers of another history must not disturb a node that works.
+        // The numbers of another lineage must not disturb a node that works.
         let is_member = self.shared.membership.lock().member();
         if is_member && self.core.has_leader() {
             return;

@@ -21,7 +21,7 @@ async fn forked(seed: u64) -> World {
     let backup = Arc::new(MemoryStore::with(world.stores[&2].load().unwrap()));
     world.kill(3, true);
     world.settled(2).await;
-    // Either history can be the longer one.
+    // Either lineage can be the longer one.
     for _ in 0..=seed {
         let change = Command::TokenRemove { hash: [0; 32] };
         world.nodes[&1].propose(change).await.unwrap();

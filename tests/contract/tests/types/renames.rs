@@ -8,6 +8,10 @@ use std::collections::BTreeSet;
 /// The newest comes first. Each entry has the names of its time.
 pub(crate) const RENAMES: &[Rename] = &[
     Rename::Item {
+        old: "consensus History",
+        new: "consensus Lineage",
+    },
+    Rename::Item {
         old: "mirror Kind::History",
         new: "mirror Kind::Archive",
     },

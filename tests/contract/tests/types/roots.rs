@@ -29,7 +29,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "services::troupes::member::Trial",
     // The log of the cluster, and the identity of a node.
     "consensus::counts::Counts",
-    "consensus::history::History",
+    "consensus::lineage::Lineage",
     "consensus::machine::Machine",
     "consensus::machine::Request",
     "consensus::shell::identity::Identity",

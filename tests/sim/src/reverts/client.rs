@@ -1,7 +1,7 @@
 //! A program that changes the files of one directory until its node learns of a revert.
 //!
 //! A call that waits across the revert may take effect afterwards. So the program reports its last
-//! change. None of its earlier ones may reach the kept history.
+//! change. None of its earlier ones may reach the kept lineage.
 //!
 //! Excludes: the faults (`reverts`), and the descriptors that a revert spoils (`fuse`).
 

@@ -131,7 +131,7 @@ impl World {
         self.proceed(node).await
     }
 
-    /// A node that stays out, because its history differs from that of a side with a leader.
+    /// A node that stays out, because its lineage differs from that of a side with a leader.
     fn split_off(&self) -> Option<usize> {
         self.nodes.iter().position(|machine| {
             machine.process.as_ref().is_some_and(|process| {
@@ -141,7 +141,7 @@ impl World {
         })
     }
 
-    /// Lets each node rejoin that stays out with a history of its own. Returns whether there was
+    /// Lets each node rejoin that stays out with a lineage of its own. Returns whether there was
     /// any.
     pub(crate) async fn end_splits(&mut self) -> Result<bool, String> {
         let mut has_split = false;

@@ -42,7 +42,7 @@ fn split(options: &Options) -> RealCluster {
     write_version(&cluster.mount(1), 1);
     take_image(&cluster);
     cluster.kill(&[3]);
-    // The write may not need n3. The two histories differ only once its death is durably committed,
+    // The write may not need n3. The two lineages differ only once its death is durably committed,
     // which the next entry of the log ensures.
     cluster.wait_status(1, "n3 is down", SOON, |status| {
         status["nodes"][2]["up"] == false
@@ -129,7 +129,7 @@ fn the_only_voter_waits_for_its_peer() {
          sleep 1.5; '{program}' --config state/n2/pulsar.toml start; wait"
     );
     sh(cluster.dir(), &restore);
-    cluster.wait_status(2, "one history", SOON, |status| status["current"] == true);
+    cluster.wait_status(2, "one lineage", SOON, |status| status["current"] == true);
     cluster.start(&[1, 2]);
     assert_eq!(sh(&cluster.mount(1), "cat late"), "late");
 }

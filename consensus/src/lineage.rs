@@ -1,7 +1,7 @@
-//! A chain of hashes over the applied entries, which tells two histories of one cluster apart.
+//! A chain of hashes over the applied entries, which tells two lineages of one cluster apart.
 //!
 //! Raft takes two entries with the same index and term for equal. That holds only while no voter
-//! goes back in time: a restored one can help to commit a second history with the same numbers.
+//! goes back in time: a restored one can help to commit a second lineage with the same numbers.
 //!
 //! Invariants:
 //! - All nodes begin the chain with the same entry, so they compute the same one.
@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 /// More entries than Raft's log keeps after it has applied them.
 const ENTRIES_MAX: usize = 512;
-/// A history that has forked before so many epochs looks like one that is only old.
+/// A lineage that has forked before so many epochs looks like one that is only old.
 const EPOCHS_MAX: usize = 4096;
 
 /// An entry of the log, together with all entries before it.
@@ -38,7 +38,7 @@ impl Mark {
     }
 }
 
-/// The end of a history.
+/// The end of a lineage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tip {
     pub(crate) last: Mark,
@@ -48,16 +48,16 @@ pub(crate) struct Tip {
 
 /// The marks of the entries that a node has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct History {
+pub(crate) struct Lineage {
     entries: VecDeque<Mark>,
     /// The first index of each epoch, with its mark. The indexes that `pulsar recover` has skipped
     /// have no mark.
     epochs: VecDeque<(u64, Option<Mark>)>,
-    /// The end of the history from which `pulsar recover` has last continued.
+    /// The end of the lineage from which `pulsar recover` has last continued.
     pub(crate) recovered_from: Option<Tip>,
 }
 
-impl History {
+impl Lineage {
     /// `None` until the chain has begun.
     pub(crate) fn tip(&self) -> Option<Tip> {
         Some(Tip {
@@ -84,7 +84,7 @@ impl History {
     }
 
     /// Continues at a far index, for `pulsar recover`. The administrator has given up all entries
-    /// that the lost nodes have added to this history, so these are no fork.
+    /// that the lost nodes have added to this lineage, so these are no fork.
     pub(crate) fn leap(&mut self, index: u64, term: u64, author: &[u8]) {
         let Some(tip) = self.tip() else { return };
         self.recovered_from = Some(tip);
@@ -98,7 +98,7 @@ impl History {
         self.entries.get(found.ok()?).copied()
     }
 
-    /// Whether this history begins with another one. `None` if the other is longer, or too old.
+    /// Whether this lineage begins with another one. `None` if the other is longer, or too old.
     pub(crate) fn contains(&self, other: Tip) -> Option<bool> {
         let index = other.last.index;
         if index > self.tip()?.last.index {
@@ -118,18 +118,18 @@ mod tests {
     use super::*;
 
     /// Adds entries of one term. The first one begins an epoch.
-    fn grown(history: &History, count: u64, data: &[u8]) -> History {
-        let mut history = history.clone();
-        let first = history.tip().map_or(1, |tip| tip.last.index + 1);
+    fn grown(lineage: &Lineage, count: u64, data: &[u8]) -> Lineage {
+        let mut lineage = lineage.clone();
+        let first = lineage.tip().map_or(1, |tip| tip.last.index + 1);
         for index in first..first + count {
-            history.record(index, 1, data, index == first);
+            lineage.record(index, 1, data, index == first);
         }
-        history
+        lineage
     }
 
     #[test]
     fn a_fork_shows_after_its_entries_end() {
-        let common = grown(&History::default(), 5, b"both");
+        let common = grown(&Lineage::default(), 5, b"both");
         let fork = grown(&common, 3, b"one");
         for count in [3, 10 * ENTRIES_MAX as u64] {
             let other = grown(&common, count, b"other");
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn recover_forgives_only_later_entries() {
-        let common = grown(&History::default(), 5, b"both");
+        let common = grown(&Lineage::default(), 5, b"both");
         let mut survivor = grown(&common, 3, b"one");
         let later = grown(&survivor, 3, b"lost");
         let fork = grown(&common, 9, b"other");
