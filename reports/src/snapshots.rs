@@ -186,7 +186,7 @@ fn belongs_with(scope: &SnapshotScope, end: &SnapshotScope) -> bool {
 }
 
 /// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of
-/// them. It has only snapshots of the same directories as an end, because the histories of other
+/// them. It has only snapshots of the same directories as an end, because the archives of other
 /// directories are interleaved with it.
 pub fn select(snapshots: &Snapshots, names: &[String]) -> Result<VecSet<SnapshotPoint>, String> {
     let find = |name: &str| {

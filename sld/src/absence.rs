@@ -1,18 +1,18 @@
 //! Helps an absent node to keep its changes and locks when it returns. Pure.
 //!
-//! It remembers what it has used (`history`) and locked (`grants`), and leaves the latter to its
+//! It remembers what it has used (`last_uses`) and locked (`grants`), and leaves the latter to its
 //! next daemon (`record`). For a minute it stays out of the absent node's way (`courtesy`).
 //!
 //! Excludes: the absent node's own part (`shell::parking` and `shell::returning`).
 
 mod courtesy;
 mod grants;
-mod history;
+mod last_uses;
 mod record;
 
 pub use courtesy::{COURTESY_TIME, Courtesy};
 pub use grants::{Grant, Granted};
-pub use history::History;
+pub use last_uses::LastUses;
 pub(crate) use record::GrantRecord;
 pub use record::{GrantStore, MemoryGrants};
 

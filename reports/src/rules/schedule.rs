@@ -379,7 +379,7 @@ impl Periods {
             return;
         }
 
-        // The extra snapshots displace each other, and not the older history.
+        // The extra snapshots displace each other, and not the older ones.
         let ranks = self.ranks(taken);
         let mut extra = staying[usual..staying.len() - 1].to_vec();
         extra.sort_by_key(|number| {

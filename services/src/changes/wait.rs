@@ -120,7 +120,7 @@ impl World {
             .filter(|service| !self.is_ready(&service.name))
         {
             let group = &service.group;
-            let failed = self.history(&service.group);
+            let failed = self.past_failures(&service.group);
             let before: Vec<&Name> = self
                 .catalog
                 .services_in(group)

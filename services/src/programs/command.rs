@@ -190,7 +190,7 @@ impl Services {
         let holder = now.holder(group);
 
         let last_owner = || {
-            now.history(group)
+            now.past_failures(group)
                 .nodes
                 .last()
                 .copied()

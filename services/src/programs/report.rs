@@ -19,7 +19,7 @@ impl World {
         status: &ServiceStatus,
     ) -> Option<Problem> {
         let name = &service.name;
-        let failures = self.history(&service.group).failures.count;
+        let failures = self.past_failures(&service.group).failures.count;
         let what = format!("service {name} {}", status.reason);
         let logs = format!("'pulsar ha logs {name}' shows its output");
         let failing = |level, what: String| {

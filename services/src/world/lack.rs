@@ -373,7 +373,7 @@ impl World {
             .get(&service.name)
             .filter(|_| service.kind() == GroupKind::Program)?;
         let has_failed = record
-            .history(self.catalog.basis(&service.group))
+            .past_failures(self.catalog.basis(&service.group))
             .failed_starts
             .contains(&node);
         (has_failed && !self.is_healthy(node, &service.group))

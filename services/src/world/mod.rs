@@ -59,7 +59,7 @@ impl Offer {
 /// The failures of a resource group's earlier terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct History {
+pub(crate) struct PastFailures {
     /// The nodes that have given up, the most recent one last.
     pub nodes: Vec<NodeId>,
     /// The number of terms that have ended so.
@@ -83,7 +83,8 @@ pub(crate) struct Record {
     pub progress: Progress,
     /// The ids with which each service has last run, in any term.
     pub users: BTreeMap<Name, BTreeMap<String, u32>>,
-    history: History,
+    #[serde(rename = "history")]
+    past_failures: PastFailures,
     /// The catalog at the start of the term.
     began: Edition,
     /// The starts in earlier terms.
@@ -132,17 +133,17 @@ impl Record {
     }
 
     /// The failures that count for this basis, with those of the newest term.
-    pub(crate) fn history(&self, basis: Edition) -> History {
+    pub(crate) fn past_failures(&self, basis: Edition) -> PastFailures {
         if basis != self.progress.basis {
-            return History::default();
+            return PastFailures::default();
         }
 
-        let mut history = self.history.clone();
+        let mut past = self.past_failures.clone();
         let own = &self.progress.failures;
-        history.failures.count = history.failures.count.saturating_add(own.count);
-        history.failures.last = own.last.clone().or(history.failures.last);
+        past.failures.count = past.failures.count.saturating_add(own.count);
+        past.failures.last = own.last.clone().or(past.failures.last);
         for (name, count) in &own.late {
-            let all = history.failures.late.entry(name.clone()).or_default();
+            let all = past.failures.late.entry(name.clone()).or_default();
             *all = all.saturating_add(*count);
         }
 
@@ -150,28 +151,30 @@ impl Record {
             .node()
             .filter(|_| self.progress.has_given_up && !self.progress.is_leaving)
         {
-            history.nodes.retain(|other| *other != node);
-            history.nodes.push(node);
-            history.terms = history.terms.saturating_add(1);
+            past.nodes.retain(|other| *other != node);
+            past.nodes.push(node);
+            past.terms = past.terms.saturating_add(1);
             // A record from before 1.0 does not say whether its service has served.
             let is_known = self.progress.takes_care || self.progress.members.is_empty();
-            if is_known && !self.progress.has_served && !history.failed_starts.contains(&node) {
-                history.failed_starts.push(node);
+            if is_known && !self.progress.has_served && !past.failed_starts.contains(&node) {
+                past.failed_starts.push(node);
             }
         }
 
-        history
+        past
     }
 
     /// Forgets that a start has failed on a node.
     pub(crate) fn forgive(&mut self, node: NodeId) {
-        self.history.failed_starts.retain(|other| *other != node);
+        self.past_failures
+            .failed_starts
+            .retain(|other| *other != node);
     }
 
     /// The late starts that count for this basis, without those of the newest term.
     pub(crate) fn late_before(&self, basis: Edition) -> BTreeMap<Name, u32> {
         if basis == self.progress.basis {
-            self.history.failures.late.clone()
+            self.past_failures.failures.late.clone()
         } else {
             BTreeMap::new()
         }
@@ -219,7 +222,7 @@ impl Record {
                 .services_in(group)
                 .filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone())))
                 .collect(),
-            history: self.history(basis),
+            past_failures: self.past_failures(basis),
             began: catalog.edition,
             starts: catalog
                 .services_in(group)
@@ -241,17 +244,17 @@ impl Record {
         if progress.has_served
             && self
                 .node()
-                .is_some_and(|node| self.history.failed_starts.contains(&node))
+                .is_some_and(|node| self.past_failures.failed_starts.contains(&node))
         {
-            self.history.failed_starts.clear();
+            self.past_failures.failed_starts.clear();
         }
 
         if progress.basis != self.progress.basis {
-            self.history = History::default();
+            self.past_failures = PastFailures::default();
         } else if progress.is_steady {
-            self.history = History {
-                failed_starts: std::mem::take(&mut self.history.failed_starts),
-                ..History::default()
+            self.past_failures = PastFailures {
+                failed_starts: std::mem::take(&mut self.past_failures.failed_starts),
+                ..PastFailures::default()
             };
         }
 
@@ -381,10 +384,10 @@ impl World {
             .filter(|record| record.mark != Mark::Released)
     }
 
-    pub(crate) fn history(&self, group: &Name) -> History {
+    pub(crate) fn past_failures(&self, group: &Name) -> PastFailures {
         self.records
             .get(group)
-            .map(|record| record.history(self.catalog.basis(group)))
+            .map(|record| record.past_failures(self.catalog.basis(group)))
             .unwrap_or_default()
     }
 

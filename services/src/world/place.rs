@@ -55,7 +55,7 @@ impl World {
         };
 
         let record = self.records.get(group);
-        let failed = self.history(group).nodes;
+        let failed = self.past_failures(group).nodes;
         let order = self
             .catalog
             .moves
@@ -151,8 +151,8 @@ impl World {
 
     /// How long a resource group stays free before its best candidate tries again.
     fn pause(&self, group: &Name, best: NodeId) -> Duration {
-        let history = self.history(group);
-        if !history.nodes.contains(&best)
+        let past = self.past_failures(group);
+        if !past.nodes.contains(&best)
             || self
                 .records
                 .get(group)
@@ -161,12 +161,12 @@ impl World {
             return Duration::ZERO;
         }
 
-        let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
+        let repeats = past.terms.saturating_sub(past.nodes.len() as u32);
         let pause = crate::messages::pause_after(repeats);
 
         // A check that passes does not show that the start would work.
         let has_recovered = self.is_healthy(best, group)
-            && !matches!(history.failures.last, Some((_, Reason::CannotStart(_))));
+            && !matches!(past.failures.last, Some((_, Reason::CannotStart(_))));
         if has_recovered {
             pause.min(PAUSE_WHILE_HEALTHY)
         } else {
@@ -307,7 +307,7 @@ impl World {
             term_lead: self.catalog.terms.lead(&service.name),
         };
 
-        let failed = self.history(group).nodes;
+        let failed = self.past_failures(group).nodes;
         let all = self.catalog.active(group).count();
         let has_tried_all = self
             .offers
@@ -813,7 +813,7 @@ pub(crate) mod tests {
         for record in world.records.values_mut() {
             record.progress.is_leaving = true;
         }
-        assert!(world.history(&a()).nodes.is_empty());
+        assert!(world.past_failures(&a()).nodes.is_empty());
     }
 
     #[test]

@@ -102,7 +102,7 @@ impl World {
 
     /// The last failure of a service that still counts.
     pub(crate) fn failure_of(&self, service: &Service) -> Option<Reason> {
-        self.history(&service.group)
+        self.past_failures(&service.group)
             .failures
             .last
             .filter(|(name, _)| *name == service.name)
@@ -110,7 +110,7 @@ impl World {
     }
 
     fn has_failed_everywhere(&self, group: &Name) -> bool {
-        let failed = self.history(group).nodes;
+        let failed = self.past_failures(group).nodes;
         self.offers
             .keys()
             .all(|node| self.fit(*node, group) == 0 || failed.contains(node))

@@ -7,7 +7,7 @@
 //! Invariant: where a limit forces the record to round, it adds bytes and dates them later. So it
 //! can cost an absent node a lock, but it never hides a conflict.
 
-use super::History;
+use super::LastUses;
 use crate::api::ObjectId;
 use crate::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use cluster::Epoch;
@@ -103,11 +103,11 @@ impl Granted {
 
 /// The grants of one node.
 #[derive(Clone, Debug)]
-pub(crate) struct Grants(History<(LockTarget, LockKind), Ranges>);
+pub(crate) struct Grants(LastUses<(LockTarget, LockKind), Ranges>);
 
 impl Default for Grants {
     fn default() -> Self {
-        Grants(History::new(TARGETS_MAX))
+        Grants(LastUses::new(TARGETS_MAX))
     }
 }
 
@@ -131,7 +131,7 @@ impl Grants {
         noted
     }
 
-    /// See [`History::known_after`].
+    /// See [`LastUses::known_after`].
     pub(crate) fn known_after(&self) -> Option<Epoch> {
         self.0.known_after()
     }

@@ -8,7 +8,7 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
 use super::meters;
 use super::parking::Kept;
-use crate::absence::{Courtesy, History, Used, UsedAfter};
+use crate::absence::{Courtesy, LastUses, Used, UsedAfter};
 use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
@@ -156,9 +156,9 @@ pub(super) struct Node {
     pub(super) disks: Mutex<VecMap<FsId, Arc<DiskShared>>>,
     /// The objects that operations have used, and the regions in which they have allocated. No
     /// other lock is taken under this one.
-    pub(super) uses: Mutex<History<ObjectId>>,
+    pub(super) uses: Mutex<LastUses<ObjectId>>,
     /// The regions whose leases have begun, or were renewed. No other lock is taken under this one.
-    pub(super) leases: Mutex<History<ObjectId>>,
+    pub(super) leases: Mutex<LastUses<ObjectId>>,
     tasks: Mutex<Option<JoinSet<()>>>,
     stopped: AtomicBool,
 }
@@ -426,12 +426,12 @@ impl Node {
     }
 
     /// Dates the further uses and leases with this epoch.
-    fn begin_histories(&self, epoch: cluster::Epoch) {
+    fn begin_epoch_of_uses(&self, epoch: cluster::Epoch) {
         let first = crate::absence::first_known(epoch, self.cluster.predecessor());
-        for history in [&self.uses, &self.leases] {
-            let mut history = history.lock();
-            history.begin_epoch(first);
-            history.begin_epoch(epoch);
+        for last_uses in [&self.uses, &self.leases] {
+            let mut last_uses = last_uses.lock();
+            last_uses.begin_epoch(first);
+            last_uses.begin_epoch(epoch);
         }
     }
 
@@ -605,7 +605,7 @@ impl Node {
                 }
                 self.step_state(|s, now, step| {
                     if v.member {
-                        self.begin_histories(v.epoch());
+                        self.begin_epoch_of_uses(v.epoch());
                     }
                     s.view(now, &v, step);
                     for disk in &disks {
@@ -688,8 +688,8 @@ impl Sld {
                 absence: None,
                 courtesy: Courtesy::default(),
             }),
-            uses: Mutex::new(History::new(USES_MAX)),
-            leases: Mutex::new(History::new(LEASES_MAX)),
+            uses: Mutex::new(LastUses::new(USES_MAX)),
+            leases: Mutex::new(LastUses::new(LEASES_MAX)),
             transport: cluster.transport(),
             cluster,
             mirrors,

@@ -37,7 +37,7 @@ pub use time_slice::SliceTimes;
 
 use crate::api::{Extent, Mode, NodeSet, ObjectId};
 use crate::tokens::changes::{Missed, Written};
-use crate::tokens::message::{Asserted, History, Membership, Msg, Structures, region_of};
+use crate::tokens::message::{Asserted, Membership, Memberships, Msg, Structures, region_of};
 use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
@@ -354,7 +354,7 @@ pub struct Holder {
     membership: Membership,
     /// Set until this node has asserted its tokens in this epoch. Until then it sends only requests
     /// about objects that moved, because the assertion covers everything else.
-    unasserted: Option<History>,
+    unasserted: Option<Memberships>,
     generation: u64,
     /// Number of operations that began before the last reset and still run. No operation is
     /// admitted before they have ended.
@@ -399,7 +399,7 @@ impl Holder {
             idle_max,
             next_waiter: 0,
             membership: Membership::default(),
-            unasserted: Some(History::default()),
+            unasserted: Some(Memberships::default()),
             generation: 0,
             zombies: 0,
             held_count: 0,

@@ -24,7 +24,7 @@
 use crate::api::{Mode, NodeSet, ObjectId};
 use crate::tokens::changes::Sleepers;
 use crate::tokens::message::{
-    Asserted, History, Membership, Msg, Structures, by_region, region_of,
+    Asserted, Membership, Memberships, Msg, Structures, by_region, region_of,
 };
 use cluster::config::Level;
 use cluster::{BlockNo, NodeId, VecMap, VecSet};
@@ -220,7 +220,7 @@ pub struct Master {
     me: NodeId,
     level: Level,
     membership: Membership,
-    history: History,
+    memberships: Memberships,
     mirrors_recovered: bool,
     /// Members whose assertions of this epoch are not complete yet.
     awaiting: VecSet<NodeId>,
@@ -247,13 +247,14 @@ impl Master {
         self.level = level;
     }
 
-    /// Begins a new epoch. `history` ends with `membership`.
-    pub fn epoch(&mut self, me: NodeId, membership: &Membership, history: &History) {
+    /// Begins a new epoch. `memberships` ends with `membership`.
+    pub fn epoch(&mut self, me: NodeId, membership: &Membership, memberships: &Memberships) {
         let old = std::mem::replace(&mut self.membership, membership.clone());
         let alive =
             |n: &NodeId| old.up.get(n) == membership.up.get(n) && membership.up.contains_key(n);
-        let mut mine =
-            by_region(|o| !history.moved(o) && membership.master(o).is_some_and(|(n, _)| n == me));
+        let mut mine = by_region(|o| {
+            !memberships.moved(o) && membership.master(o).is_some_and(|(n, _)| n == me)
+        });
         self.objects.retain(|object, e| {
             if !mine(*object) {
                 return false;
@@ -270,7 +271,7 @@ impl Master {
         self.reserved
             .retain(|block, n| alive(n) && mine(ObjectId::Inode(*block)));
         self.me = me;
-        self.history = history.clone();
+        self.memberships = memberships.clone();
         self.mirrors_recovered = false;
         self.awaiting = membership.up.keys().copied().collect();
         self.parts.clear();
@@ -363,7 +364,7 @@ impl Master {
             }
             Msg::Unreserve { blocks } => self.unreserve(from, &blocks),
             Msg::Reassert {
-                history,
+                epochs,
                 full,
                 tokens,
                 opens,
@@ -375,7 +376,7 @@ impl Master {
                 parts.opens.extend(opens);
                 parts.reserved.extend(reserved);
                 if last {
-                    let is_valid = full || history == self.history.epochs();
+                    let is_valid = full || epochs == self.memberships.epochs();
                     self.end_assertion(from, full, is_valid, out);
                 }
             }
@@ -625,7 +626,7 @@ impl Master {
     /// tokens.
     fn pump(&mut self, object: ObjectId, out: &mut Sends) {
         let is_ready =
-            self.mirrors_recovered && (self.awaiting.is_empty() || !self.history.moved(object));
+            self.mirrors_recovered && (self.awaiting.is_empty() || !self.memberships.moved(object));
         while is_ready && let Some(entry) = self.objects.get_mut(&object) {
             let Some(first) = entry.queue().next().copied() else {
                 break;
@@ -858,14 +859,14 @@ mod tests {
             .map(|n| ObjectId::Task(1, n))
             .find(|o| both.master(*o).is_some_and(|m| m.0 == me))
             .unwrap();
-        let mut history = History::default();
+        let mut memberships = Memberships::default();
 
-        history.push(alone);
-        history.settle();
-        history.push(both.clone());
+        memberships.push(alone);
+        memberships.settle();
+        memberships.push(both.clone());
         let mut master = Master::default();
         let mut out = Vec::new();
-        master.epoch(me, &both, &history);
+        master.epoch(me, &both, &memberships);
         master.mirrors_recovered(&mut out);
 
         let request = |mode| Msg::Request {
@@ -873,14 +874,14 @@ mod tests {
             mode,
             steal: true,
         };
-        let asserted = |history: Vec<Epoch>, full, seq| {
+        let asserted = |epochs: Vec<Epoch>, full, seq| {
             let tokens = vec![Asserted {
                 object,
                 mode: Mode::Shared,
                 seq,
             }];
             Msg::Reassert {
-                history,
+                epochs,
                 full,
                 tokens,
                 opens: Vec::new(),

@@ -124,7 +124,7 @@ pub enum Msg {
     /// this master. If `full` is set, it covers all objects of the master. May come in parts.
     Reassert {
         /// The epochs that the sender used to determine which objects moved.
-        history: Vec<Epoch>,
+        epochs: Vec<Epoch>,
         /// Whether it covers all objects of this master, instead of only those that moved.
         full: bool,
         /// Tokens held.
@@ -422,11 +422,11 @@ impl Membership {
 /// object has moved. A holder and a master that have seen different epochs detect that by comparing
 /// the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct History {
+pub struct Memberships {
     members: Vec<Membership>,
 }
 
-impl History {
+impl Memberships {
     /// Maximum number of epochs in a row without a complete recovery. After more, everything counts
     /// as moved.
     const LENGTH_MAX: usize = 8;
@@ -450,7 +450,7 @@ impl History {
         }
     }
 
-    /// The epochs in the history, oldest first.
+    /// Their epochs, oldest first.
     pub fn epochs(&self) -> Vec<Epoch> {
         self.members.iter().map(|m| m.epoch).collect()
     }
@@ -553,7 +553,7 @@ mod tests {
 
     #[test]
     fn only_objects_of_dead_masters_move() {
-        let mut h = History::default();
+        let mut h = Memberships::default();
         h.push(members(1, &[(1, 1), (2, 1), (3, 1)]));
         assert!(
             h.moved(ObjectId::Region(1, 1)),

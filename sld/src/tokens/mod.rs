@@ -18,7 +18,7 @@ use cluster::link::Link;
 use cluster::{Epoch, Incarnation, Instant, Layer, NodeId, VecMap, View};
 use holder::{Event, Holder, Out};
 use master::Master;
-use message::{Envelope, History, Membership, Msg};
+use message::{Envelope, Membership, Memberships, Msg};
 use std::collections::VecDeque;
 
 pub mod changes;
@@ -55,7 +55,7 @@ pub struct Tokens {
     serving: bool,
     finished: bool,
     membership: Membership,
-    history: History,
+    memberships: Memberships,
     /// Tokens in use on this node.
     pub holder: Holder,
     master: Master,
@@ -77,7 +77,7 @@ impl Tokens {
             serving: false,
             finished: false,
             membership: Membership::default(),
-            history: History::default(),
+            memberships: Memberships::default(),
             holder: Holder::new(idle_max),
             master: Master::default(),
             links: VecMap::new(),
@@ -152,14 +152,14 @@ impl Tokens {
         self.recovered = self.recovered.max(view.recovered);
         self.settle(now, step);
         if self.recovered >= Layer::Sld {
-            self.history.settle();
+            self.memberships.settle();
         }
     }
 
     fn enter(&mut self, membership: Membership, step: &mut TokenEffects) {
-        self.history.push(membership.clone());
+        self.memberships.push(membership.clone());
         let old = std::mem::replace(&mut self.membership, membership);
-        let history = self.history.clone();
+        let memberships = self.memberships.clone();
         self.links.retain(|n, l| {
             self.membership.up.get(n) == Some(&l.incarnation)
                 && old.up.get(n) == Some(&l.incarnation)
@@ -176,8 +176,8 @@ impl Tokens {
                 | Msg::Missed { .. } => true,
                 Msg::Unreserve { blocks } => blocks
                     .iter()
-                    .any(|b| history.moved(crate::tokens::message::region_of(*b))),
-                m => m.object().is_some_and(|o| history.moved(o)),
+                    .any(|b| memberships.moved(crate::tokens::message::region_of(*b))),
+                m => m.object().is_some_and(|o| memberships.moved(o)),
             };
             for m in link.unacked().filter(|m| is_meaningless(m)) {
                 *m = Msg::Nothing;
@@ -192,9 +192,11 @@ impl Tokens {
             }
         }
 
-        self.master.epoch(self.me, &self.membership, &self.history);
+        self.master
+            .epoch(self.me, &self.membership, &self.memberships);
         let mut out = Out::default();
-        self.holder.epoch(&self.membership, &self.history, &mut out);
+        self.holder
+            .epoch(&self.membership, &self.memberships, &mut out);
         self.route(out, step);
 
         let epoch = self.epoch;
@@ -216,7 +218,7 @@ impl Tokens {
         self.serving = false;
         self.finished = false;
         self.recovered = Layer::None;
-        self.history = History::default();
+        self.memberships = Memberships::default();
         self.membership = Membership::default();
         self.master = Master::default();
         self.links.clear();
@@ -290,7 +292,7 @@ impl Tokens {
                 is_release: false, ..
             }
             | Msg::OpensKnown => self.holder.receive(from, msg, &mut out),
-            Msg::ReassertAll => self.holder.reassert_all(from, &self.history, &mut out),
+            Msg::ReassertAll => self.holder.reassert_all(from, &self.memberships, &mut out),
             Msg::Nothing => {}
             _ => self.master.receive(from, msg, &mut out.sends),
         }
@@ -420,9 +422,9 @@ mod tests {
             })
             .collect();
 
-        let history = node.history.epochs();
+        let epochs = node.memberships.epochs();
         let mut messages = vec![Msg::Reassert {
-            history,
+            epochs,
             full: true,
             tokens,
             opens: vec![],

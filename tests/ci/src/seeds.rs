@@ -62,7 +62,7 @@ const FIXED: [(&str, u64, [u64; 3]); 38] = [
     ("--mode linear --nodes 5", 1, [0, 1, 10]),
 ];
 
-/// Single runs. A seed plays another history after each change of the messages, so none of these
+/// Single runs. A seed plays other events after each change of the messages, so none of these
 /// guards against a certain bug.
 const SHORT: [&str; 20] = [
     "--seed 301301 --mode concurrent --steps 40",

@@ -134,9 +134,9 @@ struct Record {
 
 /// The calls of all clients.
 #[derive(Default)]
-pub struct History(Mutex<Record>);
+pub struct Transcript(Mutex<Record>);
 
-impl History {
+impl Transcript {
     /// Makes a random call. Returns false if the connection has ended.
     pub async fn call(
         &self,

@@ -4,8 +4,8 @@
 
 pub mod driver;
 pub mod generate;
-pub mod history;
 pub mod keys;
 pub mod linear;
 pub mod op;
 pub mod reference;
+pub mod transcript;

@@ -12,7 +12,7 @@
 //!
 //! The tester of `stateright` supports none of the three, and remembers no configurations.
 //!
-//! Excludes: the meaning of calls (`history`).
+//! Excludes: the meaning of calls (`transcript`).
 
 use std::collections::HashSet;
 use std::collections::hash_map::DefaultHasher;
@@ -54,8 +54,8 @@ impl Hasher for Gathered {
     }
 }
 
-/// A 128-bit hash. A collision could make a correct history look wrong, but with 128 bits that does
-/// not happen in practice.
+/// A 128-bit hash. A collision could make a correct transcript look wrong, but with 128 bits that
+/// does not happen in practice.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> [u64; 2] {
     [1, 2].map(|seed| {
@@ -69,7 +69,7 @@ pub fn digest(bytes: &[u8]) -> [u64; 2] {
 /// A call, as its client saw it.
 #[derive(Clone, Debug)]
 pub struct Call<A> {
-    /// The call had no effect before this moment. All moments of a history differ.
+    /// The call had no effect before this moment. All moments of a transcript differ.
     pub begun: u64,
     /// The call had no further effect from this moment on.
     pub ended: u64,

@@ -789,7 +789,7 @@ impl Oracle {
     }
 }
 
-/// For the search for an order of concurrent calls (`history`).
+/// For the search for an order of concurrent calls (`transcript`).
 impl Oracle {
     /// Returns the inode that a path leads to. Does not follow a symbolic link at the end.
     ///

@@ -1,6 +1,6 @@
 //! Several clients on each node use one object at the same time, while nodes fail. An order of
-//! calls must explain their results (`history`). The objects follow one after the other, and have
-//! random kinds.
+//! calls must explain their results (`transcript`). The objects follow one after the other, and
+//! have random kinds.
 //!
 //! Before a node fails, its clients end, and their changes are made durable. So nothing may be
 //! lost. Small files are an exception: there, nodes fail at any moment, and can lose changes that
@@ -8,7 +8,7 @@
 
 use super::world::{PATIENCE, World};
 use crate::driver::NodeDriver;
-use oracle::history::{Client, History, Object};
+use oracle::transcript::{Client, Object, Transcript};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const STEPS: usize = 6;
 const CALLS: usize = 14;
 
 struct Clients {
-    history: Arc<History>,
+    transcript: Arc<Transcript>,
     tasks: Vec<Vec<JoinHandle<Result<(), i32>>>>,
     per_node: usize,
     begun: usize,
@@ -33,16 +33,16 @@ impl Clients {
         for _ in 0..self.per_node {
             self.begun += 1;
             let mut client = Client::new(self.begun, node, world.rng.fork());
-            let history = self.history.clone();
+            let transcript = self.transcript.clone();
             let fs = fs.clone();
             let pause = self.pause;
             self.tasks[node].push(tokio::spawn(async move {
                 let mut driver = NodeDriver::new(vec![Some(fs)]);
-                history.open(&mut driver).await?;
+                transcript.open(&mut driver).await?;
                 for _ in 0..CALLS {
                     let pause = client.rng().below(pause);
                     tokio::time::sleep(Duration::from_millis(pause)).await;
-                    history.step(&mut client, &mut driver).await;
+                    transcript.step(&mut client, &mut driver).await;
                 }
                 driver.close_all(0).await;
                 Ok(())
@@ -55,7 +55,7 @@ impl Clients {
         for task in self.tasks[node].drain(..) {
             task.abort();
         }
-        self.history.died(node);
+        self.transcript.died(node);
     }
 }
 
@@ -84,7 +84,7 @@ pub async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), St
 async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> Result<(), String> {
     let nodes = world.len();
     let dir = format!("l{round}");
-    let history = Arc::new(History::new(object, &dir));
+    let transcript = Arc::new(Transcript::new(object, &dir));
     {
         let fs = world.fs(0).ok_or("no file system")?;
         let mut driver = NodeDriver::new(vec![Some(fs.clone())]);
@@ -98,7 +98,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         .await
         .map_err(|e| e.to_string())?;
 
-        history
+        transcript
             .prepare(&mut driver)
             .await
             .map_err(|e| format!("preparing: errno {e}"))?;
@@ -114,7 +114,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
     let per_node = if nodes > 3 { 1 } else { 2 };
     let tasks = (0..nodes).map(|_| Vec::new()).collect();
     let mut clients = Clients {
-        history: history.clone(),
+        transcript: transcript.clone(),
         tasks,
         per_node,
         begun: 0,
@@ -159,11 +159,11 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         clients.begun += 1;
         let mut client = Client::new(clients.begun, node, world.rng.fork());
         let all = async {
-            history
+            transcript
                 .open(&mut driver)
                 .await
                 .map_err(|e| format!("opening at the end fails with errno {e}"))?;
-            history.look(&mut client, &mut driver).await;
+            transcript.look(&mut client, &mut driver).await;
             driver.close_all(0).await;
             Ok::<(), String>(())
         };
@@ -181,7 +181,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         }
     }
 
-    let decided = history.decide()?;
+    let decided = transcript.decide()?;
     world.cover("object");
     *world.coverage.entry("call").or_default() += decided.calls as u64;
     *world.coverage.entry("overlapping call").or_default() += decided.overlapping as u64;
@@ -223,7 +223,7 @@ async fn fault(
     match (world.rng.below(12), victim) {
         (kind @ 0..=4, Some(node)) if whole => {
             if losing {
-                clients.history.loss(node);
+                clients.transcript.loss(node);
             } else {
                 clients.stop(node);
                 sync(world, node).await?;
@@ -248,7 +248,7 @@ async fn fault(
             let other = (node + 1 + world.rng.below(nodes as u64 - 1) as usize) % nodes;
             // The leader decides which of them is declared dead, so it can be any node.
             for n in 0..nodes {
-                clients.history.loss(n);
+                clients.transcript.loss(n);
             }
             world.cut_one_way(node, other);
             away.insert(node);
@@ -256,7 +256,7 @@ async fn fault(
         (6, _) if whole => {
             for node in 0..nodes {
                 if losing {
-                    clients.history.loss(node);
+                    clients.transcript.loss(node);
                     clients.stop(node);
                 } else {
                     clients.stop(node);
@@ -298,7 +298,7 @@ async fn repair(
     world
         .until("all copies are in sync", World::in_sync)
         .await?;
-    clients.history.recovered();
+    clients.transcript.recovered();
     for node in 0..world.len() {
         if clients.tasks[node].is_empty() {
             clients.start(world, node);

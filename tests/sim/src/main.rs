@@ -203,7 +203,7 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
     let undecided = count("undecided");
     let overlapping = count("overlapping call");
     if objects > 0
-        && let Err(why) = oracle::history::enough(objects, undecided, overlapping)
+        && let Err(why) = oracle::transcript::enough(objects, undecided, overlapping)
     {
         println!("FAILED: {why}");
         return false;

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 /// The version of a register's contents. Version 0 is the empty file.
 pub type Version = u64;
 
-/// The relevant history of a register.
+/// The relevant past of a register.
 #[derive(Clone, Debug, Default)]
 pub struct Register {
     /// The number of the register.

@@ -57,7 +57,7 @@ struct Template {
     stopped: Duration,
 }
 
-/// Runs cells with one seed. A cell plays the same history alone as after other cells.
+/// Runs cells with one seed. A cell plays the same events alone as after other cells.
 pub struct SectorSweep {
     seed: u64,
     planted: Option<Planted>,

@@ -32,7 +32,7 @@ struct Segment {
     written: Option<(u32, u64)>,
 }
 
-/// The file, and the history of each node's segment.
+/// The file, and the past of each node's segment.
 pub(super) struct Segments {
     pub(super) ino: Ino,
     /// Data goes early only if the nodes open the file. Otherwise the overwrites relocate.

@@ -10,7 +10,7 @@
 use super::resource_groups::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
 use super::world::World;
 use cluster::testing::Rng;
-use oracle::keys::{Client, History};
+use oracle::keys::{Client, Transcript};
 use reports::status::ServiceState;
 use services::Services;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ const BULK_BYTES: usize = 200_000;
 /// The state that all clients share.
 #[derive(Default)]
 struct Load {
-    history: History,
+    transcript: Transcript,
     /// The number of writes of the large value that have begun, and the highest count in a reply.
     bulk_begun: AtomicU64,
     bulk_counted: AtomicU64,
@@ -61,7 +61,7 @@ async fn client(node: Arc<node::Node>, services: Arc<Services>, load: Arc<Load>,
         let is_open = if rng.percent(8) {
             load.write_bulk(&mut client).await
         } else {
-            load.history.call(&mut client, &mut rng).await
+            load.transcript.call(&mut client, &mut rng).await
         };
         connection = is_open.then_some(client);
     }
@@ -99,7 +99,7 @@ pub async fn run(world: &mut World, steps: usize, has_faults: bool) -> Result<()
     let mut run = Run::new(world);
     let load = Arc::<Load>::default();
     let result = all(&mut run, &load, steps, has_faults).await;
-    let replies = load.history.check()?;
+    let replies = load.transcript.check()?;
     *run.world.coverage.entry("store reply").or_default() += replies;
     result.map_err(|what| format!("{what}\n{}", run.world.dump()))
 }
@@ -180,7 +180,7 @@ async fn all(
         ));
     }
 
-    timeout(RETURN_MAX, load.history.read_all(&mut client))
+    timeout(RETURN_MAX, load.transcript.read_all(&mut client))
         .await
         .ok()
         .filter(|is_open| *is_open)

@@ -4,12 +4,12 @@
 use super::{Holder, Out, is_for_operations};
 use crate::api::ObjectId;
 use crate::tokens::changes::Written;
-use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
+use crate::tokens::message::{Asserted, Membership, Memberships, Msg, by_region, region_of};
 use cluster::{BlockNo, NodeId, VecMap};
 
 impl Holder {
     /// Begins a new epoch in which this node keeps what it holds.
-    pub fn epoch(&mut self, membership: &Membership, history: &History, out: &mut Out) {
+    pub fn epoch(&mut self, membership: &Membership, memberships: &Memberships, out: &mut Out) {
         // Doubts from the previous epoch stay. Its masters may not have reported everything, but
         // the current ones will.
         if !self.doubts.is_empty()
@@ -24,10 +24,10 @@ impl Holder {
         self.membership = membership.clone();
         self.carried = None;
         self.missed = None;
-        self.unasserted = Some(history.clone());
+        self.unasserted = Some(memberships.clone());
 
         let mut moved = self.objects.asked();
-        moved.retain(|object| history.moved(*object));
+        moved.retain(|object| memberships.moved(*object));
         for object in moved {
             self.ask_again(object, out);
         }
@@ -53,20 +53,20 @@ impl Holder {
     /// Asserts to all masters this node's tokens on the objects that moved. Only requests about
     /// these objects were sent before.
     pub fn reassert(&mut self, out: &mut Out) {
-        let Some(history) = self.unasserted.take() else {
+        let Some(memberships) = self.unasserted.take() else {
             return;
         };
         let masters: Vec<NodeId> = self.membership.up.keys().copied().collect();
-        self.assert_to(&masters, &history, false, out);
+        self.assert_to(&masters, &memberships, false, out);
     }
 
     /// Asserts to one master everything that concerns it, and resends the requests to it.
-    pub fn reassert_all(&mut self, master: NodeId, history: &History, out: &mut Out) {
+    pub fn reassert_all(&mut self, master: NodeId, memberships: &Memberships, out: &mut Out) {
         if self.unasserted.is_some() {
             return; // `reassert` must come first, and the master will evaluate that again
         }
 
-        self.assert_to(&[master], history, true, out);
+        self.assert_to(&[master], memberships, true, out);
         let is = |o: &ObjectId| self.membership.master(*o).map(|m| m.0) == Some(master);
         let mut asked = self.objects.asked();
         asked.retain(is);
@@ -75,7 +75,13 @@ impl Holder {
         }
     }
 
-    fn assert_to(&mut self, masters: &[NodeId], history: &History, full: bool, out: &mut Out) {
+    fn assert_to(
+        &mut self,
+        masters: &[NodeId],
+        memberships: &Memberships,
+        full: bool,
+        out: &mut Out,
+    ) {
         const PART: usize = 16_384;
         #[derive(Default)]
         struct Parts {
@@ -89,7 +95,7 @@ impl Holder {
             membership
                 .master(o)
                 .map(|m| m.0)
-                .filter(|m| masters.contains(m) && (full || history.moved(o)))
+                .filter(|m| masters.contains(m) && (full || memberships.moved(o)))
         };
         let mut concerned = by_region(concerned);
         let mut all: VecMap<NodeId, Parts> = masters
@@ -143,7 +149,7 @@ impl Holder {
             let range_of = |n: usize, part: usize| (part * PART).min(n)..((part + 1) * PART).min(n);
             for part in 0..parts {
                 let msg = Msg::Reassert {
-                    history: history.epochs(),
+                    epochs: memberships.epochs(),
                     full,
                     tokens: tokens[range_of(tokens.len(), part)].to_vec(),
                     opens: opens[range_of(opens.len(), part)].to_vec(),
@@ -208,6 +214,6 @@ impl Holder {
         // new.
         self.membership = Membership::default();
         self.doubts.clear();
-        self.unasserted = Some(History::default());
+        self.unasserted = Some(Memberships::default());
     }
 }

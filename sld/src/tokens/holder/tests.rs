@@ -13,11 +13,11 @@ fn wanted_inodes_are_never_forgotten() {
         up: [(master, Incarnation(1))].into(),
     };
     let mut holder = Holder::new(10);
-    let mut history = History::default();
+    let mut memberships = Memberships::default();
     let mut out = Out::default();
 
-    history.push(membership.clone());
-    holder.epoch(&membership, &history, &mut out);
+    memberships.push(membership.clone());
+    holder.epoch(&membership, &memberships, &mut out);
     holder.reassert(&mut out);
     holder.ask_ahead(&[(wanted, Mode::Shared)], &mut out);
     out = Out::default();
@@ -37,12 +37,12 @@ fn tokens_asked_ahead_need_no_wait() {
         epoch: Epoch(1),
         up: [(master, Incarnation(1))].into(),
     };
-    let mut history = History::default();
+    let mut memberships = Memberships::default();
 
-    history.push(membership.clone());
+    memberships.push(membership.clone());
     let mut holder = Holder::new(10);
     let mut out = Out::default();
-    holder.epoch(&membership, &history, &mut out);
+    holder.epoch(&membership, &memberships, &mut out);
     holder.reassert(&mut out);
     out = Out::default();
     holder.ask_ahead(&wants, &mut out);
@@ -98,15 +98,15 @@ fn a_stricter_revoke_needs_a_second_flush() {
     let object = ObjectId::Task(1, 1);
     let master = NodeId(1);
     let mut holder = Holder::new(10);
-    let mut history = History::default();
+    let mut memberships = Memberships::default();
     let mut enter = |holder: &mut Holder, epoch| {
         let membership = Membership {
             epoch: Epoch(epoch),
             up: [(master, Incarnation(epoch))].into(),
         };
-        history.push(membership.clone());
+        memberships.push(membership.clone());
         let mut out = Out::default();
-        holder.epoch(&membership, &history, &mut out);
+        holder.epoch(&membership, &memberships, &mut out);
         holder.reassert(&mut out);
     };
 
@@ -192,10 +192,10 @@ fn after_first_use(mode: Mode) -> Holder {
         up: [(MASTER, Incarnation(1))].into(),
     };
     let mut holder = Holder::new(10);
-    let mut history = History::default();
+    let mut memberships = Memberships::default();
     let mut out = Out::default();
-    history.push(membership.clone());
-    holder.epoch(&membership, &history, &mut out);
+    memberships.push(membership.clone());
+    holder.epoch(&membership, &memberships, &mut out);
     holder.reassert(&mut out);
     holder.enable_time_slices(SliceTimes::default());
     holder.wait(FILE, mode, &mut out);

@@ -8,6 +8,15 @@ use std::collections::BTreeSet;
 /// The newest comes first. Each entry has the names of its time.
 pub(crate) const RENAMES: &[Rename] = &[
     Rename::Item {
+        old: "services History",
+        new: "services PastFailures",
+    },
+    Rename::Field {
+        of: "sld Msg::Reassert",
+        old: "history",
+        new: "epochs",
+    },
+    Rename::Item {
         old: "consensus History",
         new: "consensus Lineage",
     },

@@ -8,8 +8,8 @@ use harness::FOUND;
 use harness::cluster::clock;
 use harness::driver::MountDriver;
 use oracle::driver::{Driver, Stale, block_on};
-use oracle::history::{Client, Decided, History, Object, enough};
 use oracle::op::{Op, Outcome};
+use oracle::transcript::{Client, Decided, Object, Transcript, enough};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, Barrier};
@@ -54,8 +54,8 @@ impl Driver for Mount {
     }
 }
 
-/// Tests one object. The outer error says why it could not be used, the inner one shows a history
-/// without an order.
+/// Tests one object. The outer error says why it could not be used, the inner one shows a
+/// transcript without an order.
 fn object(
     args: &Args,
     rng: &mut Rng,
@@ -63,7 +63,7 @@ fn object(
     dir: &str,
 ) -> Result<Result<Decided, String>, String> {
     std::fs::create_dir(args.mounts[0].join(dir)).map_err(|e| format!("{dir}: {e}"))?;
-    let history = Arc::new(History::new(object, dir));
+    let transcript = Arc::new(Transcript::new(object, dir));
     let driver = |node: usize| {
         let driver = MountDriver::new(vec![args.mounts[node].clone()]);
         if args.stale {
@@ -72,7 +72,8 @@ fn object(
             Mount::Honest(driver)
         }
     };
-    block_on(history.prepare(&mut driver(0))).map_err(|e| format!("preparing {dir}: errno {e}"))?;
+    block_on(transcript.prepare(&mut driver(0)))
+        .map_err(|e| format!("preparing {dir}: errno {e}"))?;
 
     let clients = args.mounts.len() * args.clients;
     let barrier = Barrier::new(clients);
@@ -81,10 +82,10 @@ fn object(
             let node = number % args.mounts.len();
             let mut client = Client::new(number, node, rng.fork());
             let mut driver = driver(node);
-            let history = &history;
+            let transcript = &transcript;
             let barrier = &barrier;
             scope.spawn(move || {
-                let opened = block_on(history.open(&mut driver));
+                let opened = block_on(transcript.open(&mut driver));
                 barrier.wait();
                 opened.unwrap_or_else(|e| panic!("opening the file: errno {e}"));
                 for _ in 0..args.calls {
@@ -93,7 +94,7 @@ fn object(
                     if client.rng().percent(10) {
                         std::thread::sleep(Duration::from_micros(client.rng().below(3000)));
                     }
-                    block_on(history.step(&mut client, &mut driver));
+                    block_on(transcript.step(&mut client, &mut driver));
                 }
             });
         }
@@ -102,11 +103,11 @@ fn object(
     for node in 0..args.mounts.len() {
         let mut client = Client::new(clients + node, node, rng.fork());
         let mut driver = driver(node);
-        block_on(history.open(&mut driver))
+        block_on(transcript.open(&mut driver))
             .map_err(|e| format!("opening at the end: errno {e}"))?;
-        block_on(history.look(&mut client, &mut driver));
+        block_on(transcript.look(&mut client, &mut driver));
     }
-    Ok(history.decide())
+    Ok(transcript.decide())
 }
 
 fn main() -> ExitCode {

@@ -47,7 +47,7 @@ fn agreed(seconds: u64) -> Date {
 
 impl Site {
     /// It has run for some days with right clocks.
-    fn with_history() -> Site {
+    fn with_snapshots() -> Site {
         let mut site = Site {
             config: Config::default(),
             timers: Timers::default(),
@@ -129,11 +129,11 @@ impl Site {
 }
 
 /// Runs a site under wrong dates beside one with right clocks. The first must keep each snapshot of
-/// their common history as long as the second. Then the clocks are corrected.
+/// their common snapshots as long as the second. Then the clocks are corrected.
 fn assert_displaces_nothing(case: &str, seconds: u64, mut date_at: impl FnMut(u64) -> Date) {
-    let mut right = Site::with_history();
+    let mut right = Site::with_snapshots();
     let mut wrong = right.clone();
-    let history = right.times();
+    let common = right.times();
     for step in 0..(seconds + 4 * DAY) / STEP {
         right.run(STEP, agreed);
         if step < seconds / STEP {
@@ -143,7 +143,7 @@ fn assert_displaces_nothing(case: &str, seconds: u64, mut date_at: impl FnMut(u6
         }
 
         wrong.assert_goes_on(case);
-        for time in right.times().iter().filter(|time| history.contains(time)) {
+        for time in right.times().iter().filter(|time| common.contains(time)) {
             assert!(
                 wrong.times().contains(time),
                 "{case}: step {step} has lost {time}"
@@ -157,7 +157,7 @@ fn assert_displaces_nothing(case: &str, seconds: u64, mut date_at: impl FnMut(u6
 fn one_wrong_clock_changes_nothing() {
     for seed in 0..10 {
         let mut clocks = WallClocks::new(seed, 3, Trouble::OneNode);
-        let mut right = Site::with_history();
+        let mut right = Site::with_snapshots();
         let mut wrong = right.clone();
         for _ in 0..200 {
             clocks.disturb();
@@ -203,7 +203,7 @@ fn a_single_clock_may_leap_briefly() {
 /// The surplus of the old schedule must not push out the snapshots that the new one keeps.
 #[test]
 fn a_smaller_schedule_keeps_its_own_snapshots() {
-    let mut long = Site::with_history();
+    let mut long = Site::with_snapshots();
     long.set_schedules(Schedule {
         daily: 90,
         ..SCHEDULE
@@ -230,7 +230,7 @@ fn a_smaller_schedule_keeps_its_own_snapshots() {
 /// The hardware clocks have run in local time. Their snapshots fill the next eight hours.
 #[test]
 fn a_correction_stops_no_snapshot() {
-    let mut site = Site::with_history();
+    let mut site = Site::with_snapshots();
     site.run(8 * HOUR, |true_s| agreed(true_s + 8 * HOUR));
     for _ in 0..12 {
         site.run(HOUR, agreed);
@@ -242,7 +242,7 @@ fn a_correction_stops_no_snapshot() {
 /// Each boot sets the clock back to the same moment.
 #[test]
 fn a_stuck_date_stops_no_snapshot() {
-    let mut site = Site::with_history();
+    let mut site = Site::with_snapshots();
     for second in 0..50 {
         site.run(STEP, |_| agreed(START + second));
         site.assert_goes_on("stuck");
@@ -256,7 +256,7 @@ fn schedules_survive_random_clocks() {
             for trouble in [Trouble::EachNode, Trouble::AllAlike] {
                 let case = format!("seed {seed}, {nodes} nodes, {trouble:?}");
                 let mut clocks = WallClocks::new(seed, nodes, trouble);
-                let mut site = Site::with_history();
+                let mut site = Site::with_snapshots();
                 for _ in 0..300 {
                     clocks.disturb();
                     site.run(STEP, |true_s| clocks.date(true_s));

@@ -135,7 +135,7 @@ impl Machine {
     }
 
     fn begin(&mut self, args: &[&str]) -> Outcome {
-        let said = self.history()?;
+        let said = self.earlier_log()?;
         let mut command = self.command(args);
         command
             .stdin(Stdio::null())
@@ -288,15 +288,15 @@ impl Machine {
     }
 
     /// The file with the logs of all earlier boots.
-    fn history(&self) -> Outcome<File> {
+    fn earlier_log(&self) -> Outcome<File> {
         Ok(File::options()
             .append(true)
             .create(true)
-            .open(self.path("history"))?)
+            .open(self.path("earlier.log"))?)
     }
 
     pub(crate) fn whole_log(&self) -> Vec<u8> {
-        let parts = ["history", LOG].map(|name| fs::read(self.path(name)).unwrap_or_default());
+        let parts = ["earlier.log", LOG].map(|name| fs::read(self.path(name)).unwrap_or_default());
         parts.concat()
     }
 
@@ -319,7 +319,7 @@ impl Machine {
 
     /// Leaves the machine as its next boot finds it.
     pub(crate) fn power_off(&mut self) -> Outcome {
-        self.history()?.write_all(&fs::read(self.path(LOG))?)?;
+        self.earlier_log()?.write_all(&fs::read(self.path(LOG))?)?;
         self.halt()?;
 
         // Another mount namespace may keep the dead ext4. The machine then continues on a copy.

@@ -1,4 +1,4 @@
-//! Jobs whose cost must follow a small change, not the data or the history beside it.
+//! Jobs whose cost must follow a small change, not the data or the snapshots beside it.
 
 use crate::report::{Report, ratio};
 use crate::site::{GIB, LONG_REST, MIB, NODES, REST, Site, reserve, scribble, write_stream};

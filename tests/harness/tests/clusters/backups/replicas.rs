@@ -27,7 +27,7 @@ pulsar replicate promote dev; echo new >&3; exec 3>&-
 test "$(cat n1/file | tr '\n' ' ')" = 'old new '
 "#;
 
-const HISTORY: &str = r#"
+const OWN_SNAPSHOTS: &str = r#"
 mkdir full; : >full/old
 refused 'not empty' pulsar replicate add dev "$PWD/full"
 refused 'lies in the file system' pulsar replicate add dev "$PWD/n1/inside"
@@ -241,8 +241,8 @@ fn a_replica_binds_open_files() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_replica_keeps_its_history() {
-    script(2, HISTORY);
+fn a_replica_keeps_its_snapshots() {
+    script(2, OWN_SNAPSHOTS);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use crate::common::*;
 use crate::workloads::services::{codes, inside, on, with_network};
 use cluster::testing::Rng;
 use harness::cluster::{Options, RealCluster, sh};
-use oracle::keys::{Client, History};
+use oracle::keys::{Client, Transcript};
 use serde_json::Value;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -88,7 +88,7 @@ pub(crate) fn refusal(cluster: &RealCluster, line: &str) -> String {
 /// The owners n2 and n3 crash, freeze and restart. The clients of n1 keep their connections.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn histories_are_linearizable_through_deaths() {
+fn transcripts_are_linearizable_through_deaths() {
     let cluster = with_network();
     on(
         &cluster,
@@ -96,7 +96,7 @@ fn histories_are_linearizable_through_deaths() {
         "kv add s --listen 6379 --no-password --partitions 2 --on n2,n3",
     );
 
-    let history = History::default();
+    let transcript = Transcript::default();
     let is_over = AtomicBool::new(false);
     let client = |node: usize, seed: u64| {
         let mut rng = Rng::new(seed);
@@ -105,7 +105,7 @@ fn histories_are_linearizable_through_deaths() {
                 continue;
             };
             while !is_over.load(Ordering::Relaxed)
-                && runtime.block_on(history.call(&mut client, &mut rng))
+                && runtime.block_on(transcript.call(&mut client, &mut rng))
             {
                 std::thread::sleep(Duration::from_millis(rng.below(8)));
             }
@@ -149,8 +149,8 @@ fn histories_are_linearizable_through_deaths() {
     cluster.start(&[1, 2, 3]);
     soon("n2 listens", || connect(&cluster, 2).is_some());
     let Caller(runtime, mut client) = Caller::new(&cluster, 2);
-    assert!(runtime.block_on(history.read_all(&mut client)));
-    assert!(history.check().unwrap() > 100);
+    assert!(runtime.block_on(transcript.read_all(&mut client)));
+    assert!(transcript.check().unwrap() > 100);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Concurrent histories of one object. Clients use it at the same time, and each call is recorded
+//! Concurrent transcripts of one object. Clients use it at the same time, and each call is recorded
 //! with its beginning and end. Then `linear` searches for an order of the calls in which the oracle
 //! gives the same replies.
 //!
@@ -37,7 +37,7 @@
 //!   its client died.
 //!
 //! A crash can undo the last changes of the node that used the object last. It undoes none that
-//! were durable: fsync'd, or followed by a use on another node ([`History::loss`]).
+//! were durable: fsync'd, or followed by a use on another node ([`Transcript::loss`]).
 
 use crate::driver::Driver;
 use crate::linear::{Call, Gathered, Spec, Verdict, check};
@@ -99,7 +99,7 @@ struct Loss {
 }
 
 /// The calls of all clients of one object.
-pub struct History {
+pub struct Transcript {
     object: Object,
     dir: String,
     ticks: AtomicU64,
@@ -123,7 +123,7 @@ pub struct Decided {
     pub stale: usize,
 }
 
-/// Checks that the histories of some objects prove something. An undecided history counts as
+/// Checks that the transcripts of some objects prove something. An undecided transcript counts as
 /// correct, so most must be decided. Without overlapping calls, there is only one possible order.
 ///
 /// # Errors
@@ -131,7 +131,7 @@ pub struct Decided {
 pub fn enough(objects: u64, undecided: u64, overlapping: u64) -> Result<(), String> {
     if undecided * 4 > objects {
         return Err(format!(
-            "{undecided} of {objects} histories were too complex to decide"
+            "{undecided} of {objects} transcripts were too complex to decide"
         ));
     }
     if overlapping == 0 {
@@ -287,12 +287,12 @@ impl Client {
     }
 }
 
-impl History {
-    /// Creates a history for the object in a directory. The directory must exist, be empty, and
+impl Transcript {
+    /// Creates a transcript for the object in a directory. The directory must exist, be empty, and
     /// have no other users.
     #[must_use]
     pub fn new(object: Object, dir: &str) -> Self {
-        History {
+        Transcript {
             object,
             dir: dir.to_owned(),
             ticks: AtomicU64::new(1),
@@ -463,7 +463,7 @@ impl History {
         }
     }
 
-    /// From now on until [`History::recovered`], a node may lose changes that are not durable.
+    /// From now on until [`Transcript::recovered`], a node may lose changes that are not durable.
     pub fn loss(&self, node: usize) {
         let begun = self.tick();
         self.losses.lock().push(Loss {
@@ -484,7 +484,7 @@ impl History {
     /// Searches for an order that explains all calls.
     ///
     /// # Errors
-    /// If there is none. Contains the shortest history found that shows the fault.
+    /// If there is none. Contains the shortest transcript found that shows the fault.
     pub fn decide(&self) -> Result<Decided, String> {
         let records = self.records.lock().clone();
         let losses = self.losses.lock().clone();
@@ -620,9 +620,9 @@ impl History {
         )
     }
 
-    /// Returns the shortest history with the same fault. Removes reads and failed calls as long as
-    /// the rest is still wrong. Calls that changed something must stay, because a correct history
-    /// could be wrong without them.
+    /// Returns the shortest transcript with the same fault. Removes reads and failed calls as long
+    /// as the rest is still wrong. Calls that changed something must stay, because a correct
+    /// transcript could be wrong without them.
     fn explain(&self, records: Vec<Record>, losses: &[Loss]) -> String {
         let is_wrong =
             |records: &[Record]| matches!(self.search(records, losses), Verdict::Wrong { .. });
@@ -1332,7 +1332,7 @@ mod tests {
         let mut bytes = pattern(1, 0, 200);
         bytes.resize(len, 0);
 
-        let history = History::new(Object::Large, "dir");
+        let transcript = Transcript::new(Object::Large, "dir");
         let calls = [
             (0, resize(13_000), (1, 2), Reply::Done),
             (1, resize(0), (3, 4), Reply::Done),
@@ -1340,7 +1340,7 @@ mod tests {
             (0, read, (10, 20), Reply::Bytes(bytes)),
         ];
         for (client, (node, op, (begun, ended), reply)) in calls.into_iter().enumerate() {
-            history.records.lock().push(Record {
+            transcript.records.lock().push(Record {
                 client,
                 node,
                 op,
@@ -1349,7 +1349,7 @@ mod tests {
                 outcome: Some(Ok(reply)),
             });
         }
-        history.decide().is_ok()
+        transcript.decide().is_ok()
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// The recent past of one node. Each key can have details of the type `V`.
 #[derive(Clone, Debug)]
-pub struct History<K, V = ()> {
+pub struct LastUses<K, V = ()> {
     epoch: Epoch,
     /// `None` before this daemon's first epoch.
     known_after: Option<Epoch>,
@@ -19,10 +19,10 @@ pub struct History<K, V = ()> {
     max: usize,
 }
 
-impl<K: Copy + Ord, V: Default> History<K, V> {
-    /// Creates a history of at most `max` keys.
+impl<K: Copy + Ord, V: Default> LastUses<K, V> {
+    /// Creates a table of at most `max` keys.
     pub fn new(max: usize) -> Self {
-        History {
+        LastUses {
             epoch: Epoch(0),
             known_after: None,
             last: BTreeMap::new(),
@@ -94,25 +94,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn incomplete_histories_give_no_answer() {
-        let mut history: History<u32> = History::new(100);
-        assert_eq!(history.after(Epoch(9)), None);
-        history.begin_epoch(Epoch(5));
-        history.note(0);
+    fn incomplete_tables_give_no_answer() {
+        let mut uses: LastUses<u32> = LastUses::new(100);
+        assert_eq!(uses.after(Epoch(9)), None);
+        uses.begin_epoch(Epoch(5));
+        uses.note(0);
         assert_eq!(
-            history.after(Epoch(3)),
+            uses.after(Epoch(3)),
             None,
             "an earlier daemon ran in epoch 4"
         );
-        assert_eq!(history.after(Epoch(4)), Some(vec![(0, &())]));
-        assert_eq!(history.after(Epoch(5)), Some(vec![]));
+        assert_eq!(uses.after(Epoch(4)), Some(vec![(0, &())]));
+        assert_eq!(uses.after(Epoch(5)), Some(vec![]));
 
-        history.begin_epoch(Epoch(6));
+        uses.begin_epoch(Epoch(6));
         for key in 1..=100 {
-            history.note(key);
+            uses.note(key);
         }
-        assert_eq!(history.after(Epoch(4)), None);
-        assert_eq!(history.after(Epoch(5)).map(|list| list.len()), Some(100));
-        assert_eq!(history.among([0, 7, 200].iter(), Epoch(5)), Some(vec![7]));
+        assert_eq!(uses.after(Epoch(4)), None);
+        assert_eq!(uses.after(Epoch(5)).map(|list| list.len()), Some(100));
+        assert_eq!(uses.among([0, 7, 200].iter(), Epoch(5)), Some(vec![7]));
     }
 }
