@@ -11,7 +11,7 @@
 //!
 //! Invariant: the durable mark is `Restarting` whenever the supervisor may expect a restart.
 //!
-//! Excludes: the fence for files, which needs no clock (`resource_group`).
+//! Excludes: the fence for files, which needs no clock (`owner`).
 
 use crate::messages::ServiceLease;
 use cluster::Instant;

@@ -89,7 +89,7 @@ pub struct Services {
     pub(crate) calls: Arc<Calls>,
     /// The memory that the sessions of all stores share.
     pub(crate) session_bytes: AtomicUsize,
-    /// See [`Means::listen_addresses`].
+    /// See [`crate::Means::listen_addresses`].
     pub(crate) listen_addresses: Mutex<Vec<(ListenAddress, Option<String>)>>,
     /// The newest state that this node has read.
     pub(crate) world: watch::Sender<Option<Arc<World>>>,

@@ -82,7 +82,7 @@ impl Services {
         }
     }
 
-    /// See [`Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
+    /// See [`crate::Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
     pub(crate) fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
         let world = self.world.borrow();
         // A state from before the file system says nothing about its catalog.
