@@ -11,7 +11,8 @@
 //! - Mirrors that wait take turns, also if their groups need several links. A full link holds up
 //!   only its own mirrors.
 //!
-//! Excludes: the queue of replies (`shell::mirror::replies`), the order of a mirror's groups (`client`).
+//! Excludes: the queue of replies (`shell::mirror::replies`), the order of a mirror's groups
+//! (`client`).
 
 use cluster::{MirrorId, NodeId, VecMap};
 

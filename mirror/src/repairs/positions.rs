@@ -7,7 +7,8 @@
 //! Invariant: a position leaves its node only after its record is durable. So no crash and no
 //! power failure looks like a rollback.
 //!
-//! Excludes: the consequences (`cluster::config::rollbacks`), and the exchange (`shell::repairs::compare`).
+//! Excludes: the consequences (`cluster::config::rollbacks`), and the exchange
+//! (`shell::repairs::compare`).
 
 use cluster::config::{
     Comparison, Config, ForgottenTime, GAPS_MAX, Gap, HeldCopy, MemberState, Position, Rollback,

@@ -12,8 +12,8 @@ use cluster::config::MemberState;
 use cluster::{MirrorId, View};
 
 impl Server {
-    /// This node's answer to `Request::Positions`. If a disk fails or hangs meanwhile, the next epoch
-    /// excludes it.
+    /// This node's answer to `Request::Positions`. If a disk fails or hangs meanwhile, the next
+    /// epoch excludes it.
     pub(super) async fn positions(&self) -> Reply {
         let view = self.view();
         let collect = async {
