@@ -4,7 +4,7 @@ use crate::{check, sources};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The folders whose header, in `lib.rs` or `mod.rs`, has a table of their modules in layers.
-const LAYERED_FOLDERS: &[&str] = &["fuse/src/", "services/src/"];
+const LAYERED_FOLDERS: &[&str] = &["fuse/src/", "mirror/src/shell/", "services/src/"];
 
 /// For each top module, the others that it imports, each with one of the importing files.
 type Imports = BTreeMap<String, BTreeMap<String, String>>;
