@@ -48,6 +48,7 @@ mod level;
 mod limit_kinds;
 mod lost_blocks;
 mod mappings;
+mod maps;
 mod moves;
 mod needs;
 mod nodes;
@@ -86,6 +87,8 @@ pub use lapses::{Lapse, Lapses};
 pub use level::Level;
 pub use limit_kinds::LimitKind;
 pub use lost_blocks::{BlockSpan, LostBlockChange, LostBlocks, LostRun};
+use maps::StoredMember;
+pub use maps::{CopyId, CopyMap, Piece};
 pub use needs::{Need, NeededCopy};
 pub use older_copies::OlderCopies;
 pub use pool::{Drains, Pool, PoolCommand};
@@ -324,11 +327,12 @@ pub struct MirrorInfo {
 
 /// One copy of a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredMember", into = "StoredMember")]
 pub struct Member {
     /// The disk that holds the copy.
     pub disk: DiskId,
-    /// First block of the copy within the disk's data area.
-    pub base: u64,
+    /// Where its blocks lie on that disk.
+    pub map: CopyMap,
     /// Whether the copy is in sync, stale or syncing.
     pub state: MemberState,
 }

@@ -29,6 +29,7 @@ pub mod halves;
 pub(crate) mod legacy;
 pub(crate) mod log;
 pub(crate) mod log_note;
+pub(crate) mod places;
 pub(crate) mod salt;
 pub(crate) mod scrub;
 pub(crate) mod segments;

@@ -8,12 +8,11 @@
 
 use crate::api::{Ownership, Space, Tag, Version, WriteGroup};
 use crate::contents::count_blocks;
-use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
+use crate::format::{Checksum, Digest, TagEntry, seal};
 use crate::repairs::positions::{NodeReport, Positions};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
-use std::ops::RangeInclusive;
 
 /// One incarnation of a node, as the origin of writes.
 #[derive(
@@ -43,11 +42,6 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// The block's place on a disk where the copy begins at `base`.
-    pub(crate) fn addr(&self, base: Addr) -> Addr {
-        base + u64::from(self.index)
-    }
-
     /// The block's entry in the tag table.
     pub(crate) fn entry(&self) -> TagEntry {
         let Slot {
@@ -102,11 +96,6 @@ impl Slot {
                 .index
                 .checked_add(self.len)
                 .is_some_and(|end| end <= blocks)
-    }
-
-    /// The blocks of the tag table that the slot changes.
-    pub(crate) fn tag_blocks(&self, base: Addr) -> RangeInclusive<u32> {
-        tag_block_of(self.addr(base))..=tag_block_of(self.addr(base) + u64::from(self.len - 1))
     }
 }
 

@@ -491,7 +491,7 @@ mod tests {
         copies[1].state = MemberState::InSync;
         copies.push(Member {
             disk: DiskId(3),
-            base: 0,
+            map: cluster::config::CopyMap::contiguous(0),
             state,
         });
 

@@ -4,7 +4,8 @@ pub mod clocks;
 
 use crate::status::Facts;
 use cluster::config::{
-    Config, DiskInfo, FsInfo, HealingSwitch, Level, Member, MemberState, MirrorInfo, NodeInfo,
+    Config, CopyMap, DiskInfo, FsInfo, HealingSwitch, Level, Member, MemberState, MirrorInfo,
+    NodeInfo,
 };
 use cluster::{DiskId, Epoch, FsId, Incarnation, Layer, MirrorId, NodeId, View};
 use std::sync::Arc;
@@ -46,7 +47,7 @@ pub fn three() -> Config {
 
         let member = |d| Member {
             disk: DiskId(d),
-            base: 0,
+            map: CopyMap::contiguous(0),
             state: MemberState::InSync,
         };
         config.mirrors.insert(

@@ -1,8 +1,6 @@
 //! Disks come, fail and return. Their copies fall behind and catch up.
 
-use super::{
-    Applied, Config, DiskHealth, DiskInfo, Member, MemberState, MirrorInfo, Waste, refuse,
-};
+use super::{Applied, Config, DiskHealth, DiskInfo, Member, MemberState, MirrorInfo, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId, REGION_BLOCKS};
 
@@ -228,21 +226,18 @@ impl Config {
         } else {
             MemberState::Stale { since }
         };
+        let mut moved = Vec::new();
         let mut vacated = Vec::new();
         for (&mirror, info) in self.mirrors.iter_mut().filter(|(id, _)| !kept.contains(id)) {
             for member in info.members.iter_mut().filter(|m| m.disk == old) {
+                vacated.extend(member.waste(mirror, info.blocks));
+                moved.push(mirror);
                 member.disk = new;
                 member.state = state;
-                let area = Waste {
-                    mirror,
-                    base: member.base,
-                    blocks: info.blocks,
-                };
-                vacated.push((old, area));
             }
         }
 
-        for (_, Waste { mirror, .. }) in &vacated {
+        for mirror in &moved {
             self.note_new(*mirror, new);
             if self.stand_ins.unmark(*mirror, old) {
                 self.stand_ins.mark(*mirror, new);
@@ -320,7 +315,7 @@ impl Config {
         let need = self
             .copies_held_by(old)
             .filter(|(id, ..)| !kept.contains(id))
-            .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
+            .map(|(_, info, copy)| copy.map.end_on_disk(info.blocks))
             .max()
             .unwrap_or(0);
         (need > to.blocks).then(|| {

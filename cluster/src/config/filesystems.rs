@@ -6,7 +6,7 @@
 //! system (`moves`).
 
 use super::areas::Planned;
-use super::{Applied, Config, Member, MemberState, MirrorInfo, check_name, refuse};
+use super::{Applied, Config, CopyMap, Member, MemberState, MirrorInfo, check_name, refuse};
 use crate::ids::{Epoch, FsId, MirrorId};
 
 impl Config {
@@ -51,7 +51,7 @@ impl Config {
                 .into_iter()
                 .map(|(disk, base)| Member {
                     disk,
-                    base,
+                    map: CopyMap::contiguous(base),
                     state: state(disk),
                 })
                 .collect();

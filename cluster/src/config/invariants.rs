@@ -80,29 +80,18 @@ impl Config {
                 "{id}"
             );
 
-            let mut areas: Vec<(u64, u64)> = Vec::new();
-            for mirror in self.mirrors.values() {
-                let on_it = mirror.members.iter().filter(|m| m.disk == *id);
-                areas.extend(on_it.map(|m| (m.base, m.base + u64::from(mirror.blocks))));
-            }
-
-            areas.extend(
-                disk.waste
-                    .iter()
-                    .map(|w| (w.base, w.base + u64::from(w.blocks))),
-            );
             assert!(
                 !self.retired.contains(&disk.uuid),
                 "{id}: retired but still listed"
             );
 
-            areas.sort_unstable();
+            let areas = self.taken_areas_on(*id);
             assert!(
-                areas.windows(2).all(|w| w[0].1 <= w[1].0),
+                areas.windows(2).all(|w| w[0].end <= w[1].start),
                 "{id}: areas overlap"
             );
             assert!(
-                areas.last().is_none_or(|a| a.1 <= disk.blocks),
+                areas.last().is_none_or(|a| a.end <= disk.blocks),
                 "{id}: area beyond its end"
             );
         }

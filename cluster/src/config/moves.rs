@@ -5,7 +5,7 @@
 
 use super::areas::{AREA_REGIONS_MAX, free_space_on};
 use super::older_copies::Fallback;
-use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
+use super::{Applied, Config, CopyMap, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 
@@ -72,7 +72,7 @@ impl Config {
         if let Some(mirror) = self.mirrors.get_mut(&mirror) {
             mirror.members.push(Member {
                 disk,
-                base,
+                map: CopyMap::contiguous(base),
                 state: MemberState::Syncing { since: Epoch(0) },
             });
         }
@@ -465,16 +465,9 @@ impl Config {
                 continue;
             };
 
-            left.extend(mirror.members.iter().map(|m| {
-                (
-                    m.disk,
-                    Waste {
-                        mirror: id,
-                        base: m.base,
-                        blocks: mirror.blocks,
-                    },
-                )
-            }));
+            for copy in &mirror.members {
+                left.extend(copy.waste(id, mirror.blocks));
+            }
         }
 
         self.note_waste(left);

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the last current copy of a mirror stays. That mirror reverts, and gets a repair.
 
-use super::{Applied, Config, Member, MemberState, Waste, refuse};
+use super::{Applied, Config, Member, MemberState, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -94,13 +94,8 @@ impl Config {
         let mut waste = Vec::new();
         let blocks = info.blocks;
         let must_go = |copy: &mut Member| is_own(copy) && Some(copy.disk) != kept;
-        for Member { disk, base, .. } in info.members.extract_if(.., must_go) {
-            let area = Waste {
-                mirror,
-                base,
-                blocks,
-            };
-            waste.push((disk, area));
+        for copy in info.members.extract_if(.., must_go) {
+            waste.extend(copy.waste(mirror, blocks));
         }
         self.note_waste(waste);
 

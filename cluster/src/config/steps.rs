@@ -7,9 +7,7 @@
 //! - No step uses an area that holds a copy, or that is not cleared.
 
 use super::areas::Planned;
-use super::{
-    Applied, Choice, Config, FsInfo, Member, MemberState, MirrorInfo, REGION, Waste, refuse,
-};
+use super::{Applied, Choice, Config, FsInfo, Member, MemberState, MirrorInfo, REGION, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
 use serde::{Deserialize, Serialize};
@@ -200,16 +198,7 @@ impl Config {
 
                 let gone = mirror.members.extract_if(.., |copy| copy.disk == *disk);
                 let areas = gone
-                    .map(|copy| {
-                        (
-                            *disk,
-                            Waste {
-                                mirror: *id,
-                                base: copy.base,
-                                blocks: mirror.blocks,
-                            },
-                        )
-                    })
+                    .flat_map(|copy| copy.waste(*id, mirror.blocks))
                     .collect();
                 self.note_waste(areas);
                 self.stand_ins.unmark(*id, *disk);
@@ -288,16 +277,11 @@ impl Config {
             return false;
         };
 
-        let copies = self.mirrors.values().flat_map(|mirror| {
-            mirror
-                .members
-                .iter()
-                .filter(|copy| copy.disk == disk)
-                .map(|copy| (copy.base, mirror.blocks))
-        });
-        let mut taken = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
+        let taken = self.taken_areas_on(disk);
         end <= info.blocks
-            && taken.all(|(start, blocks)| end <= start || start + u64::from(blocks) <= base)
+            && taken
+                .iter()
+                .all(|area| end <= area.start || area.end <= base)
     }
 
     /// Whether a mirror is as safe without its copy on a disk, or still as safe as its file system

@@ -488,13 +488,13 @@ fn a_new_disk_replaces_a_failed_one() {
     };
 
     let old = DiskId(3);
-    let copies = |config: &Config, disk| -> Vec<(MirrorId, u64, MemberState)> {
+    let copies = |config: &Config, disk| -> Vec<(MirrorId, CopyMap, MemberState)> {
         let all = config
             .mirrors
             .iter()
             .flat_map(|(id, m)| m.members.iter().map(|m| (*id, m)));
         all.filter(|(_, m)| m.disk == disk)
-            .map(|(id, m)| (id, m.base, m.state))
+            .map(|(id, m)| (id, m.map.clone(), m.state))
             .collect()
     };
 
@@ -520,7 +520,7 @@ fn a_new_disk_replaces_a_failed_one() {
     let after = copies(&config, right);
     let moved: Vec<_> = before
         .iter()
-        .map(|(id, base, _)| (*id, *base, Syncing { since: Epoch(0) }))
+        .map(|(id, map, _)| (*id, map.clone(), Syncing { since: Epoch(0) }))
         .collect();
     assert_eq!((after, copies(&config, old)), (moved.clone(), Vec::new()));
 

@@ -2,9 +2,10 @@
 
 use super::space::Space;
 use crate::VecSet;
-use crate::config::{Command, Config, MirrorInfo, PlanStep, PoolCommand, REGION};
+use crate::config::{Command, Config, Member, MirrorInfo, PlanStep, PoolCommand, REGION};
 use crate::ids::{DiskId, MirrorId, NodeId};
 use std::cmp::Reverse;
+use std::ops::Range;
 
 /// The steps so far, with the configuration and the free space after them.
 pub(super) struct Draft {
@@ -18,6 +19,14 @@ pub(super) type CopyPlace = (DiskId, u64);
 
 pub(super) fn regions_of(mirror: &MirrorInfo) -> u64 {
     u64::from(mirror.blocks) / REGION
+}
+
+/// The regions of its disk that a copy takes.
+pub(super) fn regions_on_disk(mirror: &MirrorInfo, copy: &Member) -> Vec<Range<u64>> {
+    let areas = copy.map.areas(0..mirror.blocks);
+    areas
+        .map(|area| area.start / REGION..area.end / REGION)
+        .collect()
 }
 
 impl Draft {

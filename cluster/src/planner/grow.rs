@@ -9,7 +9,7 @@
 //! - No mirror gets a number of 2^24 or above. The log cannot refuse that, because its commands
 //!   must keep their meaning.
 
-use super::draft::{CopyPlace, Draft, regions_of};
+use super::draft::{CopyPlace, Draft, regions_of, regions_on_disk};
 use super::space::{DomainSpace, Space, power_below};
 use crate::config::{
     AREA_REGIONS_MAX, Applied, Choice, Command, Config, Part, PlanStep, Purpose, REGION, Sizing,
@@ -264,9 +264,10 @@ impl Draft {
         // one.
         if draft.config.lacking().next().is_some() {
             for mirror in super::mended(config).mirrors.values() {
-                let area = |base: u64| base / REGION..base / REGION + regions_of(mirror);
                 for copy in &mirror.members {
-                    draft.space.take(copy.disk, area(copy.base));
+                    for regions in regions_on_disk(mirror, copy) {
+                        draft.space.take(copy.disk, regions);
+                    }
                 }
             }
         }

@@ -7,7 +7,7 @@
 //! Invariant: a round begins only after the last one has ended, and each round lets a mirror heal.
 //! So the rounds end.
 
-use super::draft::{Draft, regions_of};
+use super::draft::{Draft, regions_of, regions_on_disk};
 use crate::config::{PlanStep, REGION};
 use crate::ids::{DiskId, MirrorId};
 use crate::{VecMap, VecSet};
@@ -77,11 +77,10 @@ impl Draft {
                     && self
                         .place_move(&self.space, *id, copy.disk, |_| true)
                         .is_some();
-                let start = copy.base / REGION;
-                areas
-                    .entry(copy.disk)
-                    .or_default()
-                    .push((start..start + regions_of(mirror), can_move.then_some(*id)));
+                for regions in regions_on_disk(mirror, copy) {
+                    let on_disk = areas.entry(copy.disk).or_default();
+                    on_disk.push((regions, can_move.then_some(*id)));
+                }
             }
         }
 

@@ -611,7 +611,9 @@ fn the_log_refuses_unsafe_steps() {
         .flat_map(|mirror| &mirror.members)
         .find(|copy| copy.disk == other)
         .unwrap()
-        .base;
+        .map
+        .addr(0)
+        .unwrap();
     let add = |disk, base| PlanStep::AddCopy {
         mirror,
         disk,

@@ -2,7 +2,8 @@
 
 use super::{Rng, SimClock, SimEndpoint, SimNet};
 use crate::config::{
-    Applied, Command, Config, DiskInfo, FsInfo, Level, Member, MemberState, MirrorInfo, NodeInfo,
+    Applied, Command, Config, CopyMap, DiskInfo, FsInfo, Level, Member, MemberState, MirrorInfo,
+    NodeInfo,
 };
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use crate::node::{Cluster, Layer, ProposeError, View};
@@ -53,7 +54,7 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
         let members = (0..copies)
             .map(|c| Member {
                 disk: DiskId((m - 1 + c) % nodes + 1),
-                base: u64::from(c * mirror_blocks),
+                map: CopyMap::contiguous(u64::from(c * mirror_blocks)),
                 state: MemberState::InSync,
             })
             .collect();

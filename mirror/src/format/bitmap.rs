@@ -177,15 +177,14 @@ impl Bitmap {
             .collect()
     }
 
-    /// Free blocks of a region of a copy; a set bit means free. `blocks` is the size of the copy.
-    pub(crate) fn region_free(&self, base: Addr, region: u32, blocks: u32) -> Vec<u64> {
-        let first = region * REGION_BLOCKS;
-        (0..REGION_BLOCKS / 64)
-            .map(|word| first + word * 64)
-            .map(|index| match blocks.saturating_sub(index) {
+    /// The free blocks of an area of at most a region, as bits for a whole region.
+    pub(crate) fn region_free(&self, area: Range<Addr>) -> Vec<u64> {
+        (0..WORDS_PER_REGION as u64)
+            .map(|word| area.start + word * 64)
+            .map(|addr| match area.end.saturating_sub(addr) {
                 0 => 0,
-                left @ 1..64 => !self.allocated(base + u64::from(index)) & ((1 << left) - 1),
-                _ => !self.allocated(base + u64::from(index)),
+                left @ 1..64 => !self.allocated(addr) & ((1 << left) - 1),
+                _ => !self.allocated(addr),
             })
             .collect()
     }
@@ -202,15 +201,17 @@ impl Bitmap {
         }
     }
 
-    /// Number of free blocks in each region of a copy.
-    pub(crate) fn free_counts(&self, base: Addr, blocks: u32) -> Vec<u32> {
-        let free = |region: u32| match base.is_multiple_of(REGION_BLOCKS.into())
-            && region < blocks / REGION_BLOCKS
-        {
-            true => REGION_BLOCKS - self.counts[region_of(base) + region as usize],
-            false => count_ones(&self.region_free(base, region, blocks)),
-        };
-        (0..blocks.div_ceil(REGION_BLOCKS)).map(free).collect()
+    /// Cuts an area into regions from its start on, and counts the free blocks of each.
+    pub(crate) fn free_counts(&self, area: Range<Addr>) -> impl Iterator<Item = u32> {
+        let size = u64::from(REGION_BLOCKS);
+        let end = area.end;
+        area.step_by(size as usize).map(move |first| {
+            if first.is_multiple_of(size) && first + size <= end {
+                REGION_BLOCKS - self.counts[region_of(first)]
+            } else {
+                count_ones(&self.region_free(first..end.min(first + size)))
+            }
+        })
     }
 }
 
@@ -247,8 +248,9 @@ mod tests {
                     .count() as u32
             };
             let free: Vec<u32> = blocks.chunks(REGION_BLOCKS as usize).map(count).collect();
-            assert_eq!(bitmap.free_counts(u64::from(base), 40_000), free);
-            assert_eq!(loaded.free_counts(u64::from(base), 40_000), free);
+            let area = u64::from(base)..u64::from(base) + 40_000;
+            assert_eq!(Vec::from_iter(bitmap.free_counts(area.clone())), free);
+            assert_eq!(Vec::from_iter(loaded.free_counts(area)), free);
         }
     }
 }

@@ -21,8 +21,9 @@
 //! Excludes: I/O (`shell::disk`), the meaning of records for other nodes (`disk_core`).
 
 use crate::api::{Kind, Tag, WriteGroup};
+use crate::format::places::SlotPlaces;
 use crate::format::{
-    Addr, Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version,
+    Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version,
 };
 use crate::message::{Slot, Writer};
 use crate::repairs::positions::POSITIONS_BYTES;
@@ -85,8 +86,7 @@ pub(crate) struct Record {
     /// batch changes these blocks.
     pub is_hasty: bool,
     pub mirror: MirrorId,
-    /// First block of the mirror's copy in the disk's data area.
-    pub base: Addr,
+    pub places: SlotPlaces,
     /// The epoch in which the server accepted the record.
     pub epoch: Epoch,
     pub writer: Writer,
@@ -180,8 +180,9 @@ impl Record {
         put(&mut b, 32, &(self.blocks() as u32).to_le_bytes());
         put(&mut b, 36, &(self.slots.len() as u32).to_le_bytes());
         put(&mut b, 40, &self.mirror.0.to_le_bytes());
-        put(&mut b, 44, &self.base.to_le_bytes()[..4]);
-        put(&mut b, 60, &self.base.to_le_bytes()[4..]);
+        let base = self.places.base().to_le_bytes();
+        put(&mut b, 44, &base[..4]);
+        put(&mut b, 60, &base[4..]);
         put(&mut b, 48, &self.epoch.0.to_le_bytes());
         put(&mut b, 56, &self.writer.node.0.to_le_bytes());
         put(&mut b, 64, &self.writer.incarnation.0.to_le_bytes());
@@ -278,6 +279,7 @@ impl Record {
             });
         }
 
+        let base = u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44));
         let rest = &b[FIXED + slots.len() * SLOT..];
         let (skipped, rest) = rest.split_at(get_u32(b, 96) as usize);
         let record = Record {
@@ -286,7 +288,7 @@ impl Record {
             durable: get_u64(b, 88),
             is_hasty: b[7] & 1 != 0,
             mirror: MirrorId(get_u32(b, 40)),
-            base: u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44)),
+            places: SlotPlaces::contiguous(base),
             epoch: Epoch(get_u64(b, 48)),
             writer: Writer {
                 node: NodeId(get_u32(b, 56)),
@@ -484,7 +486,7 @@ mod tests {
             durable: sequence - 1,
             is_hasty: n % 2 == 1,
             mirror: MirrorId(2),
-            base: 5 << 32 | 100,
+            places: SlotPlaces::contiguous(5 << 32 | 100),
             epoch: Epoch(7),
             writer,
             wseq: 9,

@@ -265,6 +265,7 @@ impl Carried {
 mod tests {
     use super::*;
     use crate::FileDevice;
+    use cluster::config::CopyMap;
     use cluster::testing::test_config;
 
     #[tokio::test]
@@ -320,7 +321,7 @@ mod tests {
             .values_mut()
             .flat_map(|mirror| &mut mirror.members)
         {
-            copy.base = 1 << 33;
+            copy.map = CopyMap::contiguous(1 << 33);
         }
 
         for number in [2, 4] {

@@ -898,19 +898,19 @@ impl Disk {
                 size += group.head.slots.len() * (BLOCK_SIZE + SLOT_BYTES);
                 let data =
                     Vec::from_iter((0..group.head.slots.len()).map(|slot| group.data.get(slot)));
-                groups.push((group.head.clone(), data, group.base));
+                groups.push((group.head.clone(), data, group.places.clone()));
             }
         });
 
         let mut out = Vec::with_capacity(groups.len());
-        for (mut head, mut data, base) in groups {
+        for (mut head, mut data, places) in groups {
             // Contents that are not in the log are read from their home. If a later write has
             // replaced them, its contents and version stand in for them: that version is newer on
             // every copy.
             let lack: Vec<usize> = (0..head.slots.len())
                 .filter(|i| head.slots[*i].has_data && data[*i].is_none())
                 .collect();
-            let addrs: Vec<Addr> = lack.iter().map(|i| head.slots[*i].addr(base)).collect();
+            let addrs: Vec<Addr> = lack.iter().map(|i| places.addr(&head.slots[*i])).collect();
             let got = if addrs.is_empty() {
                 Vec::new()
             } else {

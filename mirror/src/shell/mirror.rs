@@ -338,7 +338,7 @@ impl Mirror {
             // The copies that the disk gets from now on are complete. An image from before this
             // moment has none of them.
             let disk = Arc::clone(&disk);
-            let copies = recovery::places(&view.config, id, |_| true);
+            let copies = recovery::digest_of_copies(&view.config, id, |_| true);
             tasks.spawn(async move {
                 disk.note_epoch(view.epoch(), copies).await;
             });

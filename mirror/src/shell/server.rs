@@ -10,6 +10,7 @@
 pub(crate) mod admission;
 mod answers;
 pub(crate) mod carriers;
+mod copy;
 mod free_space;
 pub(crate) mod growth;
 mod inspection;
@@ -18,11 +19,13 @@ mod outdated_tags;
 pub(crate) mod progress;
 mod recovery;
 
+pub(crate) use copy::Copy;
+
 use crate::contents::Contents;
 use crate::devices::probation::Probation;
 use crate::events::MirrorEvent;
-use crate::format::Addr;
 use crate::format::log::RecordKind;
+use crate::format::places::SlotPlaces;
 use crate::message::{Reply, Request, Slot, WriteHead, WriteMode, Writer};
 use crate::repairs::positions::Positions;
 use crate::server::completions::Completions;
@@ -76,52 +79,6 @@ pub(crate) struct Server {
     pub heard: Arc<Mutex<Positions>>,
 }
 
-/// A copy on a disk here, according to the adopted epoch.
-#[derive(Clone)]
-pub(crate) struct Copy {
-    pub disk: Arc<Disk>,
-    pub base: Addr,
-    pub blocks: u32,
-    pub state: MemberState,
-}
-
-impl Copy {
-    /// The place of one of the mirror's blocks on the disk.
-    pub(crate) fn addr(&self, index: u32) -> Addr {
-        self.base + u64::from(index)
-    }
-
-    pub(crate) fn is_syncing(&self) -> bool {
-        matches!(self.state, MemberState::Syncing { .. })
-    }
-
-    /// Whether no block of a range can have a version from epoch `since` on. This reads nothing
-    /// from the disk.
-    pub(crate) fn is_unchanged(&self, first: u32, count: u32, since: Epoch) -> bool {
-        let start = self.addr(first);
-        // No block is written before the first epoch.
-        self.disk.with(|c| {
-            c.summary
-                .are_older(start..start + u64::from(count), since.max(Epoch(1)))
-        })
-    }
-
-    /// Whether a write is a repair that replaces an allocated block with "never written".
-    fn would_blank_used_block(&self, head: &WriteHead) -> bool {
-        let mut blank = head.slots.iter().filter(|slot| slot.version.0 == 0);
-        matches!(head.mode, WriteMode::Repair { .. })
-            && blank.any(|slot| self.disk.with(|c| c.is_allocated(slot.addr(self.base))))
-    }
-
-    /// The end of a block's region within the copy.
-    pub(crate) fn region_end(&self, index: u32) -> u32 {
-        let first = index - index % crate::api::REGION_BLOCKS;
-        first
-            .saturating_add(crate::api::REGION_BLOCKS)
-            .min(self.blocks)
-    }
-}
-
 /// Whether a writer is alive according to a configuration.
 pub(crate) fn is_alive(config: &Config, writer: Writer) -> bool {
     config
@@ -135,14 +92,13 @@ impl State {
         let info = self.view.config.mirrors.get(&mirror)?;
         let member = info.members.iter().find(|m| m.disk == disk)?;
         let disk = self.disks.get(&disk)?;
-        let end = member.base.checked_add(info.blocks.into())?;
-        if end > disk.with(|c| c.geometry.data_blocks) {
+        if member.map.end_on_disk(info.blocks) > disk.with(|c| c.geometry.data_blocks) {
             return None;
         }
 
         Some(Copy {
             disk: Arc::clone(disk),
-            base: member.base,
+            map: member.map.clone(),
             blocks: info.blocks,
             state: member.state,
         })
@@ -437,6 +393,8 @@ impl Server {
             return Err(Reply::Refused);
         }
 
+        let places = SlotPlaces::of(&copy.map, &head.slots).ok_or(Reply::Refused)?;
+
         // A hole that an earlier release has left in another copy must not spread to this one.
         if state.view.config.may_have_holes(head.mirror) && copy.would_blank_used_block(&head) {
             return Err(Reply::Refused);
@@ -451,7 +409,7 @@ impl Server {
             .fetch_max(counters.max().unwrap_or(0), Ordering::AcqRel);
 
         let is_syncing = copy.is_syncing();
-        let Copy { disk, base, .. } = copy;
+        let disk = copy.disk;
         if head.mode == WriteMode::Normal && !disk.with(|c| c.follows(epoch, &head)) {
             return Err(Reply::Refused);
         }
@@ -460,7 +418,7 @@ impl Server {
             kind: RecordKind::Write,
             head,
             data,
-            base,
+            places,
             epoch,
             is_syncing,
         };
@@ -518,7 +476,7 @@ impl Server {
                         ..Slot::default()
                     })
                     .collect();
-                incoming.base = area.base;
+                incoming.places = SlotPlaces::of(&area.map(), &incoming.head.slots)?;
             }
 
             let done = Box::new(move |outcome| {
@@ -746,10 +704,7 @@ impl Server {
             let copy = self
                 .working_copy(mirror, disk)
                 .map_err(|_| Reply::Refused)?;
-            let free = copy
-                .disk
-                .with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
-            counts.push(free.into_iter().map(u64::from).sum());
+            counts.push(copy.free_blocks());
         }
         Ok(Reply::Counts(counts))
     }

@@ -4,11 +4,13 @@
 use crate::api::{BlockWrite, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, Facts, Output, Target};
 use crate::format::log::{Record, RecordKind};
+use crate::format::places::SlotPlaces;
 use crate::format::{Checksum, DISK_BLOCKS_MIN, Geometry, Label, TAG_BYTES};
 use crate::message::{WriteHead, Writer as Origin};
 use crate::server::disk_core::{DiskCore, Incoming};
 use crate::shell::repairs::recovery::renew;
 use bytes::Bytes;
+use cluster::config::CopyMap;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, Incarnation, MirrorId, NodeId, VecMap};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -194,7 +196,7 @@ impl Copy {
             kind: RecordKind::Write,
             head,
             data,
-            base: 0,
+            places: SlotPlaces::contiguous(0),
             epoch,
             is_syncing: false,
         });
@@ -265,6 +267,7 @@ pub fn recover(copies: &mut [Copy], epoch: Epoch) {
                 epoch,
                 head.clone(),
                 vec![None; head.slots.len()],
+                &CopyMap::contiguous(0),
                 BLOCKS,
             ));
         }

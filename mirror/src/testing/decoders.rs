@@ -5,6 +5,7 @@ use crate::api::REGION_BLOCKS;
 use crate::format::bitmap::Bitmap;
 use crate::format::halves::{BackLabel, Extent, FrontId, Half, SsdLabel};
 use crate::format::log::{self, LogSlot, Record, RecordKind};
+use crate::format::places::SlotPlaces;
 use crate::format::{
     Addr, BITS_PER_BLOCK, DISK_BLOCKS_MIN, LABEL_SUM_AT, Label, TAG_BYTES, TagEntry, format_disk,
     put,
@@ -139,7 +140,7 @@ fn bitmap(bytes: &[u8]) -> Option<()> {
     let mut bitmap = Bitmap::new(1);
     bitmap.load(0, &bytes[..bytes.len().min(cluster::BLOCK_SIZE)]);
     bitmap.set(ADDR, !bitmap.get(ADDR));
-    let free: u32 = bitmap.free_counts(0, BITS_PER_BLOCK).iter().sum();
+    let free: u32 = bitmap.free_counts(0..BITS_PER_BLOCK.into()).sum();
     assert_eq!(
         bitmap.count(0..BITS_PER_BLOCK.into()),
         u64::from(BITS_PER_BLOCK - free)
@@ -199,7 +200,7 @@ fn record(bytes: &[u8]) -> Option<()> {
         .slots
         .iter()
         .filter(|s| s.applied)
-        .flat_map(|s| s.slot.tag_blocks(record.base))
+        .flat_map(|s| record.places.tag_blocks(&s.slot))
     {
         core.install_tags(block, Ok(ZEROS), core.generation());
     }
@@ -231,12 +232,13 @@ fn wire(bytes: &[u8]) -> Option<()> {
         _ => Vec::new(),
     };
 
+    let places = SlotPlaces::contiguous(ADDR);
     for head in heads.iter().filter(|head| head.fits(REGION_BLOCKS)) {
         for slot in &head.slots {
             let _ = (
-                slot.tag_blocks(ADDR),
+                places.tag_blocks(slot),
                 slot.nth_entry(head.mirror, slot.len - 1)
-                    .encode(slot.addr(ADDR)),
+                    .encode(places.addr(slot)),
             );
         }
     }

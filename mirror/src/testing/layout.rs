@@ -182,7 +182,7 @@ impl DiskLayout {
         let data_start = self.label.geometry.data_start;
         let homes = record
             .direct()
-            .map(|slot| data_start + slot.addr(record.base));
+            .map(|slot| data_start + record.places.addr(slot));
         Some(LiveRecord {
             in_log,
             at_home: homes.map(|at| self.sector(at)).collect(),

@@ -135,7 +135,7 @@ async fn new_mirrors_wait_for_the_disks() {
     let areas = former
         .members
         .iter()
-        .map(|copy| (copy.disk, copy.base))
+        .map(|copy| (copy.disk, copy.map.addr(0).unwrap()))
         .collect();
     let steps = vec![PlanStep::AddMirror {
         fs: former.fs,

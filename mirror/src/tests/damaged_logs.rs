@@ -4,10 +4,12 @@ use super::disk::{incoming, open};
 use super::faults::{home_of, read_all};
 use super::*;
 use crate::format::Label;
+use crate::format::places::SlotPlaces;
 use crate::shell::config_copy;
 use crate::shell::disk::reader::DiskReader;
 use crate::shell::disk::{Disk, Got};
 use crate::testing::Decay;
+use cluster::config::CopyMap;
 use cluster::config::Drainee;
 use cluster::{Command, Epoch, FsId};
 
@@ -263,7 +265,7 @@ async fn either_label_replays_a_wrapped_log() {
     for wseq in 1..=GROUPS {
         let writes = Vec::from_iter((0..500).map(|index| (index * 5, wseq)));
         let mut group = incoming(wseq, wseq, false, &writes);
-        group.base = 0;
+        group.places = SlotPlaces::contiguous(0);
         let device = device.clone();
         let sender = sender.clone();
         let take_image = Box::new(move |_| drop(sender.send(device.fork())));
@@ -317,7 +319,7 @@ async fn offline_tags_survive_a_bad_neighbour() {
     let tags = disk(&world, 1).with(|core| core.label().geometry.tags_start);
     device.spoil(tags + 1, Decay::Error);
     let mut reader = DiskReader::open(Arc::new(device), None).await.unwrap();
-    let found = reader.tags(0, 0, 128).await.unwrap();
+    let found = reader.tags(&CopyMap::contiguous(0), 0, 128).await.unwrap();
     assert!(found[0].is_some() && found[64].is_none());
 }
 

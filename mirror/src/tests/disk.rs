@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::format::log::RecordKind;
+use crate::format::places::SlotPlaces;
 use crate::format::{OpenError, block_checksum};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use crate::server::disk_core::Incoming;
@@ -10,6 +11,7 @@ use crate::shell::disk::open::{Expected, open_core};
 use crate::shell::disk::reader::{DiskReader, OfflineBlock};
 use crate::shell::disk::{Disk, Got, Outcome};
 use crate::shell::tasks::Tasks;
+use cluster::config::CopyMap;
 use cluster::{Epoch, Incarnation};
 use parking_lot::Mutex;
 
@@ -89,7 +91,7 @@ pub(super) fn incoming(
         kind: RecordKind::Write,
         head,
         data: data.into_iter().collect(),
-        base: 100,
+        places: SlotPlaces::contiguous(100),
         epoch: Epoch(1),
         is_syncing: false,
     }
@@ -223,9 +225,10 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
         let mut reader = DiskReader::open(Arc::new(device.clone()), Some(CLUSTER))
             .await
             .unwrap();
-        let tags = reader.tags(100, 0, blocks).await.unwrap();
+        let map = CopyMap::contiguous(100);
+        let tags = reader.tags(&map, 0, blocks).await.unwrap();
         for (index, v) in &found {
-            let run = reader.read_run(M, 100, *index, 1).await.unwrap();
+            let run = reader.read_run(M, &map, *index, 1).await.unwrap();
             let [OfflineBlock::Good { data, tag, version }] = &run[..] else {
                 panic!("block {index}: {run:?}")
             };
@@ -799,13 +802,13 @@ async fn blocks_beyond_16_tib_survive_a_crash() {
     let (disk, tasks) = open(&device).await;
     let base = 1 << 32 | 100;
     disk.write_wait(Incoming {
-        base,
+        places: SlotPlaces::contiguous(base),
         ..incoming(1, 0, false, &[(0, 7)])
     })
     .await;
     disk.checkpoint_once().await.unwrap();
     disk.write_wait(Incoming {
-        base,
+        places: SlotPlaces::contiguous(base),
         ..incoming(2, 1, false, &[(1, 8)])
     })
     .await;

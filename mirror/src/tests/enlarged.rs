@@ -3,12 +3,14 @@
 use super::disk::{incoming, open};
 use super::*;
 use crate::format::legacy::make_old;
+use crate::format::places::SlotPlaces;
 use crate::format::segments::segments_for;
 use crate::format::{OpenError, TagEntry, read_label};
 use crate::server::disk_core::Incoming;
 use crate::shell::disk::Disk;
 use crate::shell::disk::reader::{DiskReader, OfflineBlock};
 use crate::testing::{DiskOptions, Fault};
+use cluster::config::CopyMap;
 use cluster::testing::PowerSwitch;
 
 /// A device of this size has three segments.
@@ -39,7 +41,8 @@ const RUN: u32 = 80;
 async fn write_run(disk: &Disk, wseq: u64, base: u64) {
     let writes = Vec::from_iter((0..RUN).map(|index| (index, base + u64::from(index))));
     let group = incoming(wseq, wseq, wseq.is_multiple_of(2), &writes);
-    disk.write_wait(Incoming { base, ..group }).await;
+    let places = SlotPlaces::contiguous(base);
+    disk.write_wait(Incoming { places, ..group }).await;
 }
 
 async fn check_runs(device: &SimDisk, bases: &[u64]) {
@@ -47,7 +50,10 @@ async fn check_runs(device: &SimDisk, bases: &[u64]) {
         .await
         .unwrap();
     for base in bases {
-        let blocks = reader.read_run(M, *base, 0, RUN).await.unwrap();
+        let blocks = reader
+            .read_run(M, &CopyMap::contiguous(*base), 0, RUN)
+            .await
+            .unwrap();
         for (expected, block) in (*base..).zip(blocks) {
             let is_right =
                 matches!(&block, OfflineBlock::Good { data, .. } if value(data) == expected);

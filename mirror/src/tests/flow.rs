@@ -2,6 +2,7 @@
 
 use super::*;
 use cluster::Channel;
+use cluster::config::CopyMap;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +25,7 @@ async fn world() -> World {
         config.mirrors.clear();
         for id in 1..=MIRRORS {
             for copy in &mut mirror.members {
-                copy.base = u64::from((id - 1) * BLOCKS);
+                copy.map = CopyMap::contiguous(u64::from((id - 1) * BLOCKS));
             }
             config.mirrors.insert(MirrorId(id), mirror.clone());
         }

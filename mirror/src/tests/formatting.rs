@@ -4,6 +4,7 @@ use super::disk::{incoming, open};
 use super::*;
 use crate::format::TagEntry;
 use crate::shell::disk::reader::DiskReader;
+use cluster::config::CopyMap;
 
 #[tokio::test(start_paused = true)]
 async fn a_large_disk_serves_within_seconds() {
@@ -39,7 +40,7 @@ async fn old_tags_count_as_never_written() {
         let mut reader = DiskReader::open(Arc::new(device.clone()), None)
             .await
             .unwrap();
-        let mut tags = reader.tags(0, 0, 3000).await.unwrap();
+        let mut tags = reader.tags(&CopyMap::contiguous(0), 0, 3000).await.unwrap();
         tags.retain(|tag| *tag != Some((Tag::default(), Version(0))));
         assert_eq!(tags.len(), writes.len());
     }

@@ -3,6 +3,7 @@
 use super::disk::incoming;
 use super::*;
 use crate::format::halves::{FrontId, Half};
+use crate::format::places::SlotPlaces;
 use crate::format::{Geometry, OpenError, read_label};
 use crate::server::disk_core::Incoming;
 use crate::shell::devices::patient::PatientDevice;
@@ -77,7 +78,8 @@ pub(super) async fn open(back: &SimDisk, ssd: &Arc<Ssd>) -> (Arc<Disk>, Tasks) {
 pub(super) async fn write_run(disk: &Disk, wseq: u64, base: u64) -> Outcome {
     let writes = Vec::from_iter((0..RUN).map(|index| (index, base + u64::from(index))));
     let group = incoming(wseq, wseq, wseq.is_multiple_of(2), &writes);
-    disk.write_wait(Incoming { base, ..group }).await
+    let places = SlotPlaces::contiguous(base);
+    disk.write_wait(Incoming { places, ..group }).await
 }
 
 pub(super) async fn check_run(disk: &Disk, base: u64) {

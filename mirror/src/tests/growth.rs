@@ -18,7 +18,7 @@ async fn only_new_mirrors_wait_for_laggards() {
     let areas: Vec<_> = former
         .members
         .iter()
-        .map(|copy| (copy.disk, copy.base))
+        .map(|copy| (copy.disk, copy.map.addr(0).unwrap()))
         .collect();
     let writer = areas[0].0.0;
     let laggard = 6 - areas[0].0.0 - areas[1].0.0;

@@ -176,7 +176,7 @@ impl World {
                 disk.with(|c| c.check_invariants());
                 for index in 0..mirror.blocks {
                     let got = disk
-                        .read(&[member.base + u64::from(index)])
+                        .read(&[member.map.addr(index).unwrap()])
                         .await
                         .unwrap()
                         .remove(0);

@@ -44,8 +44,9 @@ async fn plant(
         .iter()
         .find(|copy| copy.disk.0 == node)
         .unwrap()
-        .base
-        + 10;
+        .map
+        .addr(10)
+        .unwrap();
     let disk = world.nodes[&node].1.disk(DiskId(node));
     disk.with(|core| core.plant_tag(addr, bytes(addr)));
 }

@@ -135,7 +135,10 @@ async fn resync_copies_nothing_uncertain() {
         cluster.set_lease(None);
 
         let disk = world.nodes[&3].1.disk(DiskId(3));
-        let base = world.group.config().mirrors[&M].members[2].base;
+        let base = world.group.config().mirrors[&M].members[2]
+            .map
+            .addr(0)
+            .unwrap();
         let in_sync = || world.group.config().mirrors[&M].members[2].state == MemberState::InSync;
         let copied = async {
             while if finished {
@@ -189,7 +192,10 @@ async fn dead_disks_spoil_no_outdated_copy() {
         until(|| world.group.recovered() >= Layer::Mirror).await;
 
         let disk = world.nodes[&2].1.disk(DiskId(2));
-        let base = world.group.config().mirrors[&M].members[1].base;
+        let base = world.group.config().mirrors[&M].members[1]
+            .map
+            .addr(0)
+            .unwrap();
         assert_eq!(value(&copy(&disk, base + 1).await), 6, "seed {seed}");
     }
 }

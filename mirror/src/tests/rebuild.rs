@@ -3,6 +3,7 @@
 use super::governor::median;
 use super::*;
 use crate::{REGION_BLOCKS, ResyncProgress};
+use cluster::config::CopyMap;
 use cluster::config::{PlanStep, PoolCommand};
 use cluster::{Command, FsId};
 use tokio::time::{Instant, sleep};
@@ -30,7 +31,7 @@ impl Site {
         config.mirrors.clear();
         for (id, (disk, _)) in (1..).zip(mirrors) {
             info.members[0].disk = DiskId(*disk);
-            info.members[0].base = u64::from(id * SIZE);
+            info.members[0].map = CopyMap::contiguous(u64::from(id * SIZE));
             config.mirrors.insert(MirrorId(id), info.clone());
         }
         config.next.mirror = mirrors.len() as u32 + 1;

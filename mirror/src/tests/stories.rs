@@ -7,6 +7,7 @@ use crate::shell::client::inquiry::{Reader, Replacement};
 use crate::shell::client::sources::sources;
 use crate::shell::mirror::StartError;
 use crate::testing::Fault;
+use cluster::config::CopyMap;
 use cluster::config::{Member, MirrorInfo};
 use cluster::{Cluster, Epoch, Incarnation};
 
@@ -730,7 +731,7 @@ async fn mirrors_and_disks_added_later_work() {
         let members = [(1, 2 * BLOCKS), (4, 0)]
             .map(|(d, base)| Member {
                 disk: DiskId(d),
-                base: u64::from(base),
+                map: CopyMap::contiguous(base.into()),
                 state: MemberState::InSync,
             })
             .to_vec();
@@ -947,7 +948,7 @@ async fn deleted_file_systems_leave_no_contents() {
         let members = [1, 2]
             .map(|d| Member {
                 disk: DiskId(d),
-                base: 0,
+                map: CopyMap::contiguous(0),
                 state: MemberState::InSync,
             })
             .to_vec();
@@ -1024,7 +1025,7 @@ async fn copies_move_before_their_disk_leaves() {
         {
             mirror.members.push(Member {
                 disk: DiskId(4),
-                base: u64::from(base),
+                map: CopyMap::contiguous(base.into()),
                 state: MemberState::Syncing {
                     since: cluster::Epoch(0),
                 },

@@ -407,7 +407,8 @@ mod tests {
         for (id, mirror) in &mut config.mirrors {
             for (copy, disk) in mirror.members.iter_mut().zip([DiskId(1), DiskId(2)]) {
                 copy.disk = disk;
-                copy.base = u64::from((id.0 - 1) * mirror.blocks);
+                copy.map =
+                    cluster::config::CopyMap::contiguous(u64::from((id.0 - 1) * mirror.blocks));
             }
         }
         config.pool.limits.insert(FsId(1), None);

@@ -224,7 +224,8 @@ impl CrossChecks {
     pub(super) fn update(&mut self, mirror: &Arc<Mirror>, config: &Config, plan: Option<&Command>) {
         let wanted = self.wanted(config, plan);
         self.jobs.retain(|id, job| {
-            let is_same = wanted.get(id) == Some(&job.reason) && config.mirrors[id] == job.info;
+            let is_same = wanted.get(id) == Some(&job.reason)
+                && config.mirrors[id].has_same_copies(&job.info);
             is_same && !job.is_outdated(config, *id)
         });
 

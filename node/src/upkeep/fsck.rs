@@ -344,7 +344,7 @@ mod tests {
         let mut config = three();
         let copies = states.iter().zip(1..).map(|(state, disk)| Member {
             disk: DiskId(disk),
-            base: 0,
+            map: cluster::config::CopyMap::contiguous(0),
             state: *state,
         });
         config.mirrors.get_mut(&MirrorId(1)).unwrap().members = copies.collect();

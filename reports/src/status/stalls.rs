@@ -1024,7 +1024,7 @@ mod tests {
             .map(|id| {
                 let members = vec![cluster::config::Member {
                     disk: DiskId(id),
-                    base: 0,
+                    map: cluster::config::CopyMap::contiguous(0),
                     state: MemberState::InSync,
                 }];
                 (

@@ -114,14 +114,13 @@ impl World {
                     self.cover("space discarded");
                 }
 
-                let copies = config
-                    .mirrors
-                    .values()
-                    .flat_map(|m| m.members.iter().map(move |c| (c.disk, c.base, m.blocks)));
-                let mut taken: Vec<(u64, u64)> = copies
-                    .filter(|c| c.0 == id)
-                    .map(|(_, base, blocks)| (base, base + u64::from(blocks)))
-                    .collect();
+                let mut taken = Vec::new();
+                for mirror in config.mirrors.values() {
+                    for copy in mirror.members.iter().filter(|copy| copy.disk == id) {
+                        let areas = copy.map.areas(0..mirror.blocks);
+                        taken.extend(areas.map(|area| (area.start, area.end)));
+                    }
+                }
                 let end = config.disks[&id].blocks;
                 taken.push((end, end));
                 taken.sort_unstable();
@@ -195,12 +194,10 @@ impl World {
                         continue;
                     };
 
-                    let copy = mirror
-                        .copy_of(
-                            member.disk,
-                            member.base + u64::from(from)..member.base + u64::from(to),
-                        )
-                        .await;
+                    let mut copy = Vec::new();
+                    for area in member.map.areas(from..to) {
+                        copy.extend(mirror.copy_of(member.disk, area).await);
+                    }
                     let Some((other, known)) = first.replace((member.disk, copy.clone())) else {
                         continue;
                     };

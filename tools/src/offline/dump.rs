@@ -111,12 +111,14 @@ async fn overview(
 
         for (mirror, info) in &config.mirrors {
             for copy in info.members.iter().filter(|copy| copy.disk == *id) {
-                say!(
-                    "  copy of {mirror}: {} blocks at {}, {:?}",
-                    info.blocks,
-                    home(&label, copy.base),
-                    copy.state
-                );
+                for piece in copy.map.pieces(0..info.blocks) {
+                    say!(
+                        "  copy of {mirror}: {} blocks at {}, {:?}",
+                        piece.indexes().len(),
+                        home(&label, piece.area().start),
+                        copy.state
+                    );
+                }
             }
         }
     }
@@ -148,13 +150,12 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
 
     for (copy, reader) in copies {
         let mut reader = reader.lock().await;
-        let place = format!(
-            "{block} on {} at {}",
-            copy.disk,
-            home(reader.label(), copy.base + u64::from(block.index))
-        );
+        let place = match copy.map.addr(block.index) {
+            Some(addr) => format!("{block} on {} at {}", copy.disk, home(reader.label(), addr)),
+            None => format!("{block} on {}, without a place", copy.disk),
+        };
         match reader
-            .read_run(block.mirror, copy.base, block.index, 1)
+            .read_run(block.mirror, &copy.map, block.index, 1)
             .await
             .context(|| place.clone())?
             .pop()

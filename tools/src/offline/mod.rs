@@ -18,7 +18,7 @@ mod solo;
 
 use crate::setup::small_runtime;
 use bytes::Bytes;
-use cluster::config::{Config, FsInfo, MemberState};
+use cluster::config::{Config, CopyMap, FsInfo, MemberState};
 use cluster::{BlockNo, BoxFuture, DiskId, MirrorId, VecMap};
 use failure::{Context, Failure, Outcome};
 use mirror::{DiskReader, OfflineBlock, Tag, Version};
@@ -115,9 +115,9 @@ impl Disks {
             .collect()
     }
 
-    /// The copies of a mirror on the given disks, each with its first block there. Copies that are
+    /// The copies of a mirror on the given disks, each with its map. Copies that are
     /// out of date count only if there is no current one.
-    fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u64)> {
+    fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, &CopyMap)> {
         let members = self
             .config
             .mirrors
@@ -129,7 +129,7 @@ impl Disks {
             .iter()
             .filter(|m| !is_current || m.state == MemberState::InSync);
         members
-            .filter_map(|m| Some((self.readers.get(&m.disk)?, m.base)))
+            .filter_map(|m| Some((self.readers.get(&m.disk)?, &m.map)))
             .collect()
     }
 
@@ -178,11 +178,11 @@ impl Source {
         let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
         let mut damaged = vec![0; count as usize];
         let mut lost_versions = vec![Version(0); count as usize];
-        for (reader, base) in self.disks.copies(first.mirror) {
+        for (reader, map) in self.disks.copies(first.mirror) {
             let Ok(found) = reader
                 .lock()
                 .await
-                .read_run(first.mirror, base, first.index, count)
+                .read_run(first.mirror, map, first.index, count)
                 .await
             else {
                 for damaged in &mut damaged {
@@ -263,8 +263,8 @@ impl StoredBlocks for Source {
                 .map_or(0, |m| m.blocks);
             let count = count.min(size.saturating_sub(first.index));
             let mut best: Vec<Option<(Tag, Version)>> = vec![None; count as usize];
-            for (reader, base) in self.disks.copies(first.mirror) {
-                let Ok(found) = reader.lock().await.tags(base, first.index, count).await else {
+            for (reader, map) in self.disks.copies(first.mirror) {
+                let Ok(found) = reader.lock().await.tags(map, first.index, count).await else {
                     continue;
                 };
                 for (best, found) in best.iter_mut().zip(found) {
@@ -291,8 +291,8 @@ impl StoredBlocks for Source {
                 .get(&first.mirror)
                 .map_or(0, |m| m.blocks);
             let mut next = size.max(first.index);
-            for (reader, base) in self.disks.copies(first.mirror) {
-                next = reader.lock().await.skip_unwritten(base, first.index..next);
+            for (reader, map) in self.disks.copies(first.mirror) {
+                next = reader.lock().await.skip_unwritten(map, first.index..next);
             }
             BlockNo::new(first.mirror, next)
         })

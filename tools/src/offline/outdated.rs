@@ -6,7 +6,7 @@
 //! Invariant: an outdated copy supplies a block only if it has exactly the lost version.
 
 use super::Disks;
-use cluster::config::{Config, MemberState};
+use cluster::config::{Config, CopyMap, MemberState};
 use cluster::{BlockNo, MirrorId, VecMap};
 use mirror::{DiskReader, OfflineBlock, Version};
 use sld::BlockRead;
@@ -15,8 +15,8 @@ use tokio::sync::Mutex;
 /// A disk that has left the cluster.
 pub(super) struct FormerDisk {
     reader: Mutex<DiskReader>,
-    /// The first block of each copy that it had.
-    bases: VecMap<MirrorId, u64>,
+    /// The map of each copy that it had.
+    maps: VecMap<MirrorId, CopyMap>,
 }
 
 impl FormerDisk {
@@ -25,32 +25,32 @@ impl FormerDisk {
         let mut disks = own.disks.iter();
         let (id, _) = disks.find(|(_, disk)| disk.uuid == reader.label().uuid)?;
 
-        let mut bases = VecMap::new();
+        let mut maps = VecMap::new();
         for (mirror, info) in &own.mirrors {
             if let Some(copy) = info.members.iter().find(|copy| copy.disk == *id) {
-                bases.insert(*mirror, copy.base);
+                maps.insert(*mirror, copy.map.clone());
             }
         }
         let reader = Mutex::new(reader);
-        (!bases.is_empty()).then_some(FormerDisk { reader, bases })
+        (!maps.is_empty()).then_some(FormerDisk { reader, maps })
     }
 }
 
 impl Disks {
-    /// The outdated copies of a mirror on the given disks, each with its first block there.
-    fn outdated_copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u64)> {
+    /// The outdated copies of a mirror on the given disks, each with its map.
+    fn outdated_copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, &CopyMap)> {
         let mut copies = Vec::new();
         let info = self.config.mirrors.get(&mirror);
         for copy in info.into_iter().flat_map(|info| &info.members) {
             if copy.state != MemberState::InSync
                 && let Some(reader) = self.readers.get(&copy.disk)
             {
-                copies.push((reader, copy.base));
+                copies.push((reader, &copy.map));
             }
         }
         for disk in &self.former {
-            if let Some(base) = disk.bases.get(&mirror) {
-                copies.push((&disk.reader, *base));
+            if let Some(map) = disk.maps.get(&mirror) {
+                copies.push((&disk.reader, map));
             }
         }
         copies
@@ -63,10 +63,10 @@ impl Disks {
             return None;
         }
 
-        for (reader, base) in self.outdated_copies(block.mirror) {
+        for (reader, map) in self.outdated_copies(block.mirror) {
             let mut reader = reader.lock().await;
             // If this copy is unreadable too, the block stays lost, and the caller reports that.
-            if let Ok(mut found) = reader.read_run(block.mirror, base, block.index, 1).await
+            if let Ok(mut found) = reader.read_run(block.mirror, map, block.index, 1).await
                 && let Some(OfflineBlock::Good { data, tag, version }) = found.pop()
                 && version == lost
             {

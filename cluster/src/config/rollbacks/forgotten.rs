@@ -57,15 +57,15 @@ impl Config {
         })
     }
 
-    /// Today's copies of a mirror that are current in another configuration, at the same place.
+    /// Today's copies of a mirror that are current in another configuration too.
     fn current_in(&self, other: &Config, mirror: MirrorId) -> VecSet<DiskId> {
-        let base = |config: &Config, disk: DiskId| {
+        let id = |config: &Config, disk: DiskId| {
             let mut copies = config.members_of(mirror).iter();
-            Some(copies.find(|copy| copy.disk == disk)?.base)
+            Some(copies.find(|copy| copy.disk == disk)?.map.id())
         };
         let disks = other.in_sync_disks(mirror).into_iter();
         disks
-            .filter(|disk| base(self, *disk) == base(other, *disk))
+            .filter(|disk| id(self, *disk) == id(other, *disk))
             .collect()
     }
 

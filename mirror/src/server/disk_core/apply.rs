@@ -69,7 +69,7 @@ impl DiskCore {
         let sequence = record.sequence;
         for (i, n) in record.applied() {
             let LogSlot { slot, in_log, .. } = &record.slots[i];
-            let addr = slot.addr(record.base) + u64::from(n);
+            let addr = record.places.addr(slot) + u64::from(n);
             self.set_entry(addr, slot.nth_entry(record.mirror, n));
             self.debt
                 .add(Stretch::of_tags(tag_block_of(addr)), sequence);
@@ -124,8 +124,7 @@ impl DiskCore {
 
     /// Whether all block addresses in a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
-        let free_space = u32::try_from(self.geometry.data_blocks.saturating_sub(record.base))
-            .unwrap_or(u32::MAX);
-        record.slots.iter().all(|s| s.slot.fits(free_space))
+        let mut slots = record.slots.iter();
+        slots.all(|logged| record.places.fits(&logged.slot, self.geometry.data_blocks))
     }
 }

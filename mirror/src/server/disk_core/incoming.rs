@@ -3,6 +3,7 @@
 use crate::api::Kind;
 use crate::contents::Contents;
 use crate::format::log::{RecordKind, SKIPPED_MAX};
+use crate::format::places::SlotPlaces;
 use crate::format::{Addr, tag_block_of};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use cluster::{BLOCK_SIZE, Epoch, MirrorId};
@@ -14,8 +15,7 @@ pub(crate) struct Incoming {
     pub kind: RecordKind,
     pub head: WriteHead,
     pub data: Contents,
-    /// First block of the mirror's copy.
-    pub base: Addr,
+    pub places: SlotPlaces,
     /// The epoch in which the server accepted it.
     pub epoch: Epoch,
     /// Whether the copy is being synced.
@@ -40,7 +40,7 @@ impl Incoming {
             kind: RecordKind::Forget,
             head,
             data: Contents::default(),
-            base: 0,
+            places: SlotPlaces::default(),
             epoch,
             is_syncing: false,
         }
@@ -73,14 +73,21 @@ impl Incoming {
                 || self.head.mode != WriteMode::Normal)
     }
 
-    /// The blocks that it writes, with neighbours joined.
+    /// The blocks that it writes, with neighbours on the disk joined.
     pub(crate) fn spans(&self) -> impl Iterator<Item = Range<Addr>> {
-        let end = |slot: &Slot| slot.addr(self.base) + u64::from(slot.len);
-        let runs = self
-            .head
-            .slots
-            .chunk_by(move |a, b| end(a) == b.addr(self.base));
-        runs.map(move |run| run[0].addr(self.base)..end(&run[run.len() - 1]))
+        let mut areas = self.head.slots.iter().map(|slot| self.places.area(slot));
+        let mut next = areas.next();
+        std::iter::from_fn(move || {
+            let mut span = next.take()?;
+            for area in areas.by_ref() {
+                if area.start != span.end {
+                    next = Some(area);
+                    break;
+                }
+                span.end = area.end;
+            }
+            Some(span)
+        })
     }
 
     pub(crate) fn tag_blocks(&self) -> impl Iterator<Item = u32> {

@@ -48,17 +48,13 @@ fn spares_fresh_blocks(writes: &[Incoming]) -> bool {
     let mut fresh = BTreeSet::new();
     for write in writes {
         let slots = &write.head.slots;
-        let writes_fresh = |slot: &Slot| {
-            let first = slot.addr(write.base);
-            let blocks = first..first + u64::from(slot.len);
-            fresh.range(blocks).next().is_some()
-        };
+        let writes_fresh = |slot| fresh.range(write.places.area(slot)).next().is_some();
         if !fresh.is_empty() && slots.iter().any(writes_fresh) {
             return false;
         }
 
         let direct = slots.iter().filter(|slot| write.may_bypass(slot));
-        fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
+        fresh.append(&mut direct.map(|slot| write.places.addr(slot)).collect());
     }
     true
 }
@@ -86,17 +82,21 @@ struct Layout {
     skipped: Skipped,
     /// The contents that go into the log.
     payload: Vec<Bytes>,
-    /// The positions of the slots whose contents go directly home, with neighbouring blocks joined.
+    /// The positions of the slots whose contents go directly home, with neighbours on the disk
+    /// joined.
     home: Vec<Range<usize>>,
+    /// The address behind the last of these slots.
+    home_end: Addr,
 }
 
 impl Layout {
-    /// Sends the contents of slot `i` directly home.
-    fn send_home(&mut self, slots: &[Slot], i: usize) {
+    /// Sends the contents of slot `i` directly to their home at `addr`.
+    fn send_home(&mut self, i: usize, addr: Addr) {
         match self.home.last_mut() {
-            Some(run) if run.end == i && slots[i - 1].index + 1 == slots[i].index => run.end += 1,
+            Some(run) if run.end == i && self.home_end == addr => run.end += 1,
             _ => self.home.push(i..i + 1),
         }
+        self.home_end = addr + 1;
     }
 }
 
@@ -249,7 +249,8 @@ impl DiskCore {
             let mut layout = self.lay_out(&write, &mut planned);
             for run in layout.home {
                 for (i, part) in write.data.within(run) {
-                    plan.home.push((write.head.slots[i].addr(write.base), part));
+                    plan.home
+                        .push((write.places.addr(&write.head.slots[i]), part));
                 }
             }
 
@@ -259,7 +260,7 @@ impl DiskCore {
                 durable: self.durable,
                 is_hasty,
                 mirror: write.head.mirror,
-                base: write.base,
+                places: write.places.clone(),
                 epoch: write.epoch,
                 writer: write.head.writer,
                 wseq: self.wseq_to_log(&write),
@@ -290,9 +291,9 @@ impl DiskCore {
         let mut bits = 0..;
 
         for (i, slot) in write.head.slots.iter().enumerate() {
-            let addr = slot.addr(write.base);
+            let addr = write.places.addr(slot);
             if slot.is_run() && is_write {
-                for (addr, bit) in (addr..addr + u64::from(slot.len)).zip(&mut bits) {
+                for (addr, bit) in write.places.area(slot).zip(&mut bits) {
                     let now = self.planned_entry(planned, addr);
                     if self.replaces(write, slot, now) {
                         // Later groups compare only the version, which all blocks of the run share.
@@ -316,7 +317,7 @@ impl DiskCore {
             let goes_home =
                 applied && write.may_bypass(slot) && self.is_home_vacant(planned, addr, now);
             if goes_home {
-                layout.send_home(&write.head.slots, i);
+                layout.send_home(i, addr);
             }
             if applied {
                 planned.note(addr, slot);

@@ -294,9 +294,7 @@ impl DiskCore {
     /// the stored tags and the stored summary may each contain the record already.
     pub(super) fn forget_fingerprints(&mut self, record: &Record) {
         for LogSlot { slot, .. } in record.slots.iter().filter(|slot| slot.applied) {
-            let first = slot.addr(record.base);
-            self.summary
-                .forget_fingerprints(first..first + u64::from(slot.len));
+            self.summary.forget_fingerprints(record.places.area(slot));
         }
     }
 

@@ -4,8 +4,8 @@
 use super::{DiskCore, Incoming, counter};
 use crate::api::Version;
 use crate::contents::Contents;
-use crate::format::Addr;
 use crate::format::log::{Record, RecordKind};
+use crate::format::places::SlotPlaces;
 use crate::message::{WriteHead, WriteMode, Writer};
 use cluster::{Epoch, MirrorId, VecSet};
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ pub(crate) struct Uncertain {
     /// then all stay in memory. The block may have later contents by now, and a recovery that is
     /// interrupted must not leave these on another copy.
     pub data: Contents,
-    pub base: Addr,
+    pub places: SlotPlaces,
     pub epoch: Epoch,
     /// Sequence number of the group's record.
     pub sequence: u64,
@@ -71,7 +71,7 @@ impl DiskCore {
         let group = Uncertain {
             head,
             data,
-            base: record.base,
+            places: record.places.clone(),
             epoch: record.epoch,
             sequence: record.sequence,
         };
@@ -166,7 +166,7 @@ impl DiskCore {
                 kind: RecordKind::Carry,
                 data: Contents::default(),
                 head: g.head.clone(),
-                base: g.base,
+                places: g.places.clone(),
                 epoch: g.epoch,
                 is_syncing: false,
             })

@@ -387,16 +387,22 @@ async fn first_torn(
         .filter(|(_, record)| record.is_hasty && record.sequence > durable)
     {
         let slots = Vec::from_iter(record.direct());
-        let indexes = Vec::from_iter(slots.iter().map(|slot| slot.index));
-        let start = core.geometry.data_start + record.base;
-        let homes = read_scattered(device, start, &indexes, |at| device.read(at, 1)).await;
-        for (slot, (index, home)) in slots.into_iter().zip(homes) {
+        let addrs = Vec::from_iter(slots.iter().map(|slot| record.places.addr(slot)));
+        let start = core.geometry.data_start;
+        let homes = read_scattered(device, start, &addrs, |at| device.read(at, 1)).await;
+        for (slot, (_, home)) in slots.into_iter().zip(homes) {
             let Ok(data) = home else {
                 // The batch may have been acknowledged, so it counts, and this block is damaged.
                 core.is_doubtful = true;
                 continue;
             };
-            let found = block_checksum(record.mirror, index, slot.version, &slot.tag, Some(&data));
+            let found = block_checksum(
+                record.mirror,
+                slot.index,
+                slot.version,
+                &slot.tag,
+                Some(&data),
+            );
             if found != slot.checksum {
                 return Some(at);
             }
@@ -482,7 +488,7 @@ fn tag_blocks(record: &Record) -> VecSet<u32> {
         .slots
         .iter()
         .filter(|s| s.applied)
-        .flat_map(|s| s.slot.tag_blocks(record.base))
+        .flat_map(|s| record.places.tag_blocks(&s.slot))
         .collect()
 }
 

@@ -123,7 +123,7 @@ fn is_movable(group: &Incoming) -> bool {
 
 fn count_stretches(group: &Incoming) -> usize {
     let with_data = group.head.slots.iter().filter(|slot| slot.has_data);
-    let data = with_data.map(|slot| Stretch::of_data(slot.addr(group.base)));
+    let data = with_data.map(|slot| Stretch::of_data(group.places.addr(slot)));
     let mut all = Vec::from_iter(data.chain(group.tag_blocks().map(Stretch::of_tags)));
     all.sort_unstable();
     all.dedup();

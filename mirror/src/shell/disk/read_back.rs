@@ -83,7 +83,7 @@ impl Disk {
         let mut blocks = Vec::new();
         for &slot in write.head.slots.iter().filter(|slot| !slot.lost) {
             let block = Rewritten { mirror, slot, bad };
-            blocks.push((slot.addr(write.base), Check::Block(block)));
+            blocks.push((write.places.addr(&slot), Check::Block(block)));
         }
 
         let unverified = Arc::clone(&self.unverified);

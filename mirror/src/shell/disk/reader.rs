@@ -18,6 +18,7 @@ use crate::shell::devices::patient::PatientDevice;
 use crate::shell::disk::open::{Expected, load_tags, open_core, read_records};
 use crate::shell::disk::scattered::read_scattered;
 use bytes::Bytes;
+use cluster::config::{CopyMap, Piece};
 use cluster::{BLOCK_SIZE, BoxFuture, MirrorId};
 use std::io;
 use std::ops::Range;
@@ -124,114 +125,131 @@ impl DiskReader {
     }
 
     /// The first of these blocks of a copy that may have been written, or their end.
-    pub fn skip_unwritten(&self, base: Addr, blocks: Range<u32>) -> u32 {
-        match self.place(base, blocks.start, blocks.len() as u32) {
-            Ok(place) if !self.core.is_doubtful => {
-                (self.core.summary.skip_unwritten(place) - base) as u32
+    pub fn skip_unwritten(&self, map: &CopyMap, blocks: Range<u32>) -> u32 {
+        let is_on_disk = self.pieces(map, blocks.start, blocks.len() as u32).is_ok();
+        if !is_on_disk || self.core.is_doubtful {
+            return blocks.start;
+        }
+        map.find(blocks, |area| self.core.summary.skip_unwritten(area))
+    }
+
+    /// Returns tags and versions of blocks of a copy. `None` stands for a damaged tag.
+    ///
+    /// # Errors
+    /// If the place is not on the disk.
+    pub fn tags<'a>(
+        &'a mut self,
+        map: &'a CopyMap,
+        first: u32,
+        count: u32,
+    ) -> BoxFuture<'a, io::Result<Vec<StoredTag>>> {
+        Box::pin(async move {
+            let unwritten = Some((Tag::default(), Version(0)));
+            let mut tags = Vec::new();
+            for piece in self.pieces(map, first, count)? {
+                tags.resize((piece.indexes().start - first) as usize, unwritten);
+                self.add_tags(piece.area(), &mut tags).await;
             }
-            _ => blocks.start,
+            tags.resize(count as usize, unwritten);
+            Ok(tags)
+        })
+    }
+
+    async fn add_tags(&mut self, Range { start, end }: Range<Addr>, out: &mut Vec<StoredTag>) {
+        let device = &*self.device;
+        let table = self.core.geometry.tags_start;
+        let blocks = Vec::from_iter(tag_block_of(start)..=tag_block_of(end - 1));
+        let reads = read_scattered(device, table, &blocks, |at| device.read(at, 1)).await;
+        for (block, read) in reads {
+            // A tag block that the replay has loaded is newer than the stored one.
+            let tags = self.core.tag_block(block).or(read.as_deref().ok());
+            let first = start.max(first_in_tag_block(block));
+            for addr in first..end.min(first_in_tag_block(block + 1)) {
+                let bytes = tags.and_then(|tags| tags.get(tag_bytes_of(addr)));
+                let entry = bytes.and_then(|bytes| self.core.entry_from(bytes, addr));
+                out.push(entry.map(|entry| (entry.tag, entry.version)));
+            }
         }
     }
 
-    /// Returns tags and versions of blocks of a copy. `base` is the copy's first block in the data
-    /// area. `None` stands for a damaged tag.
+    /// Reads neighbouring blocks of a copy, with few reads. `mirror` is needed for the checksum.
     ///
     /// # Errors
     /// If the place is not on the disk.
-    pub fn tags(
-        &mut self,
-        base: Addr,
+    pub fn read_run<'a>(
+        &'a mut self,
+        mirror: MirrorId,
+        map: &'a CopyMap,
         first: u32,
         count: u32,
-    ) -> BoxFuture<'_, io::Result<Vec<StoredTag>>> {
+    ) -> BoxFuture<'a, io::Result<Vec<OfflineBlock>>> {
         Box::pin(async move {
-            let Range { start, end } = self.place(base, first, count)?;
-            let mut out = Vec::with_capacity(count as usize);
-            if count == 0 {
-                return Ok(out);
+            let unwritten = || check(mirror, first, TagEntry::default(), None);
+            let mut blocks = Vec::new();
+            for piece in self.pieces(map, first, count)? {
+                blocks.resize_with((piece.indexes().start - first) as usize, unwritten);
+                blocks.extend(self.read_piece(mirror, piece).await?);
             }
-
-            let device = &*self.device;
-            let table = self.core.geometry.tags_start;
-            let blocks = Vec::from_iter(tag_block_of(start)..=tag_block_of(end - 1));
-            let reads = read_scattered(device, table, &blocks, |at| device.read(at, 1)).await;
-            for (block, read) in reads {
-                // A tag block that the replay has loaded is newer than the stored one.
-                let tags = self.core.tag_block(block).or(read.as_deref().ok());
-                let first = start.max(first_in_tag_block(block));
-                for addr in first..end.min(first_in_tag_block(block + 1)) {
-                    let bytes = tags.and_then(|tags| tags.get(tag_bytes_of(addr)));
-                    let entry = bytes.and_then(|bytes| self.core.entry_from(bytes, addr));
-                    out.push(entry.map(|entry| (entry.tag, entry.version)));
-                }
-            }
-
-            Ok(out)
+            blocks.resize_with(count as usize, unwritten);
+            Ok(blocks)
         })
     }
 
-    /// Reads neighbouring blocks of a copy, with one read if possible. `mirror` is needed for the
-    /// checksum.
-    ///
-    /// # Errors
-    /// If the place is not on the disk.
-    pub fn read_run(
+    async fn read_piece(
         &mut self,
         mirror: MirrorId,
-        base: Addr,
-        first: u32,
-        count: u32,
-    ) -> BoxFuture<'_, io::Result<Vec<OfflineBlock>>> {
-        Box::pin(async move {
-            let Range { start, end } = self.place(base, first, count)?;
-            let mut found = Vec::with_capacity(count as usize);
-            for addr in start..end {
-                found.push(self.find(addr).await);
-                self.core.evict_tags();
-            }
+        piece: Piece,
+    ) -> io::Result<Vec<OfflineBlock>> {
+        let Range { start, end } = piece.area();
+        let first = piece.indexes().start;
+        let count = piece.indexes().len();
+        let mut found = Vec::with_capacity(count);
+        for addr in start..end {
+            found.push(self.find(addr).await);
+            self.core.evict_tags();
+        }
 
-            let is_home =
-                |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
-            let home = self.core.geometry.data_start + start;
-            let run = match found.iter().filter(|found| is_home(found)).count() {
-                0 | 1 => None,
-                // If one sector is bad, the others are read one by one.
-                _ => self.device.read(home, count as usize).await.ok(),
+        let is_home =
+            |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
+        let home = self.core.geometry.data_start + start;
+        let run = match found.iter().filter(|found| is_home(found)).count() {
+            0 | 1 => None,
+            // If one sector is bad, the others are read one by one.
+            _ => self.device.read(home, count).await.ok(),
+        };
+        let mut blocks = Vec::with_capacity(count);
+        for (i, found) in found.into_iter().enumerate() {
+            let is_home = is_home(&found);
+            let (entry, pending) = match found {
+                Lookup::Entry(entry, pending) => (entry, pending),
+                Lookup::Damaged(damage) => {
+                    blocks.push(OfflineBlock::Damaged {
+                        version: damage.version,
+                    });
+                    continue;
+                }
+                Lookup::NeedTags(_) => {
+                    return Err(io::Error::other("the disk's tags cannot be loaded"));
+                }
             };
-            let mut blocks = Vec::with_capacity(count as usize);
-            for (i, found) in found.into_iter().enumerate() {
-                let is_home = is_home(&found);
-                let (entry, pending) = match found {
-                    Lookup::Entry(entry, pending) => (entry, pending),
-                    Lookup::Damaged(damage) => {
+
+            let data = match &run {
+                _ if !is_home => pending,
+                Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
+                None => match self.device.read(home + i as u64, 1).await {
+                    Ok(data) => Some(data),
+                    Err(_) => {
                         blocks.push(OfflineBlock::Damaged {
-                            version: damage.version,
+                            version: entry.version,
                         });
                         continue;
                     }
-                    Lookup::NeedTags(_) => {
-                        return Err(io::Error::other("the disk's tags cannot be loaded"));
-                    }
-                };
+                },
+            };
+            blocks.push(check(mirror, first + i as u32, entry, data));
+        }
 
-                let data = match &run {
-                    _ if !is_home => pending,
-                    Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
-                    None => match self.device.read(home + i as u64, 1).await {
-                        Ok(data) => Some(data),
-                        Err(_) => {
-                            blocks.push(OfflineBlock::Damaged {
-                                version: entry.version,
-                            });
-                            continue;
-                        }
-                    },
-                };
-                blocks.push(check(mirror, first + i as u32, entry, data));
-            }
-
-            Ok(blocks)
-        })
+        Ok(blocks)
     }
 
     async fn find(&mut self, addr: Addr) -> Lookup {
@@ -245,13 +263,17 @@ impl DiskReader {
         }
     }
 
-    fn place(&self, base: Addr, first: u32, count: u32) -> io::Result<Range<Addr>> {
-        base.checked_add(first.into())
-            .and_then(|start| Some(start..start.checked_add(count.into())?))
-            .filter(|place| place.end <= self.core.geometry.data_blocks)
-            .ok_or_else(|| {
-                io::Error::new(io::ErrorKind::InvalidInput, "the place is not on this disk")
-            })
+    /// The backed parts of a range. Fails unless all lie on this disk.
+    fn pieces(&self, map: &CopyMap, first: u32, count: u32) -> io::Result<Vec<Piece>> {
+        let outside =
+            || io::Error::new(io::ErrorKind::InvalidInput, "the place is not on this disk");
+        let end = first.checked_add(count).ok_or_else(outside)?;
+        let pieces = Vec::from_iter(map.pieces(first..end));
+        let data_blocks = self.core.geometry.data_blocks;
+        if pieces.iter().any(|piece| piece.area().end > data_blocks) {
+            return Err(outside());
+        }
+        Ok(pieces)
     }
 }
 

@@ -13,26 +13,27 @@ const READ_PARALLEL: usize = 8;
 
 /// Reads sorted blocks of an area that begins at `start`, neighbours together. If such a read
 /// fails, `read_one` reads each of its blocks, so that a bad sector does not hide its neighbours.
-pub(super) async fn read_scattered<'a>(
+pub(super) async fn read_scattered<'a, N: Copy + Into<u64>>(
     device: &dyn BlockDevice,
     start: u64,
-    blocks: &[u32],
+    blocks: &[N],
     read_one: impl Fn(u64) -> BoxFuture<'a, io::Result<Bytes>>,
-) -> Vec<(u32, io::Result<Bytes>)> {
-    let runs: Vec<&[u32]> = blocks
-        .chunk_by(|a, b| a + 1 == *b)
+) -> Vec<(N, io::Result<Bytes>)> {
+    let place = |block: &N| start + (*block).into();
+    let runs: Vec<&[N]> = blocks
+        .chunk_by(|a, b| place(a) + 1 == place(b))
         .flat_map(|run| run.chunks(CHUNK as usize))
         .collect();
     let reads = runs
         .iter()
-        .map(|run| device.read(start + u64::from(run[0]), run.len()))
+        .map(|run| device.read(place(&run[0]), run.len()))
         .collect();
     let mut all = Vec::with_capacity(blocks.len());
     for (run, read) in runs.into_iter().zip(parallel(READ_PARALLEL, reads).await) {
         for (i, block) in run.iter().enumerate() {
             let one = match &read {
                 Ok(bytes) => Ok(bytes.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
-                Err(_) => read_one(start + u64::from(*block)).await,
+                Err(_) => read_one(place(block)).await,
             };
             all.push((*block, one));
         }

@@ -44,9 +44,7 @@ pub(crate) async fn repair_places(client: &Client, disk: DiskId, places: &[Addr]
     client.server.adopt();
     let copies = client.server.copies().into_iter();
     for (mirror, _, copy) in copies.filter(|(_, on, _)| *on == disk) {
-        let area = copy.base..copy.addr(copy.blocks);
-        let within = places.iter().filter(|addr| area.contains(addr));
-        let blocks = Vec::from_iter(within.map(|addr| (addr - copy.base) as u32));
+        let blocks = Vec::from_iter(places.iter().filter_map(|addr| copy.index_at(*addr)));
 
         let own = OwnCopy {
             client,

@@ -87,11 +87,12 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     config_sync::on_disk(disk).await;
     // A trim ends no epoch, so a repair of the former copy may still wait in the disk's queue.
     disk.barrier().await.then_some(())?;
+    let map = area.map();
     let mut first = 0;
     while first < area.blocks {
         let count = TAGS_MAX.min(area.blocks - first);
         let turn = disk.governor.turn(Chore::Clear).await;
-        let tags = disk.tags(area.base + u64::from(first), count).await.ok()?;
+        let tags = disk.tags(map.addr(first)?, count).await.ok()?;
         drop(turn);
 
         let is_used =
@@ -110,8 +111,8 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
         }
 
         client.advanced.lock().cleared += 1;
-        let rest = area.base + u64::from(first + count)..area.base + u64::from(area.blocks);
-        first = (disk.with(|core| core.summary.skip_unwritten(rest)) - area.base) as u32;
+        let rest = first + count..area.blocks;
+        first = disk.with(|core| map.find(rest, |blocks| core.summary.skip_unwritten(blocks)));
     }
 
     // The uncertain groups of the old copy are useless, and would stay in the log.
@@ -146,15 +147,8 @@ fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
     let Some(info) = config.disks.get(&disk) else {
         return false;
     };
-    let copies = config.mirrors.values().flat_map(|m| {
-        m.members
-            .iter()
-            .filter(|c| c.disk == disk)
-            .map(|c| (c.base, m.blocks))
-    });
-    let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
-    let used = |(base, blocks): (u64, u32)| bitmap.count(base..base + u64::from(blocks));
-    bitmap.count(0..info.blocks) > known.map(used).sum()
+    let known = config.taken_areas_on(disk).into_iter();
+    bitmap.count(0..info.blocks) > known.map(|area| bitmap.count(area)).sum()
 }
 
 /// Asks the cluster to list all free space of a disk for zeroing.

@@ -31,6 +31,7 @@
 use crate::api::Version;
 use crate::events::MirrorEvent;
 use crate::format::log::RecordKind;
+use crate::format::places::SlotPlaces;
 use crate::format::{block_checksum, digest, seal};
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
 use crate::server::disk_core::{DiskCore, Incoming, counter};
@@ -42,7 +43,7 @@ use crate::shell::repairs::compare::compare_disks;
 use crate::shell::server::Copy;
 use crate::shell::server::carriers::{Carriers, on_own_disks};
 use bytes::Bytes;
-use cluster::config::{Config, MemberState};
+use cluster::config::{Config, CopyMap, MemberState};
 use cluster::{Command, DiskId, Epoch, MirrorId, NodeId, ProposeError, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -113,7 +114,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: b
         .into_iter()
         .filter(|(id, _)| view.config.serves(*id))
     {
-        let copies = places(&view.config, id, |state| *state == MemberState::InSync);
+        let copies = digest_of_copies(&view.config, id, |state| *state == MemberState::InSync);
         let last_recovery = disk.with(|core| core.label().epoch);
         let needs_scrub = view.config.older_copies.needs_scrub(id, last_recovery);
         let note = async {
@@ -136,9 +137,13 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: b
     }
 }
 
-/// A digest of the positions of a disk's copies. Only copies whose state satisfies `count` are
+/// A digest of the identities of a disk's copies. Only copies whose state satisfies `count` are
 /// included. Never 0.
-pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState) -> bool) -> u64 {
+pub(crate) fn digest_of_copies(
+    config: &Config,
+    disk: DiskId,
+    count: impl Fn(&MemberState) -> bool,
+) -> u64 {
     let mut hash = blake3::Hasher::new();
     for (id, mirror) in &config.mirrors {
         for copy in mirror
@@ -147,9 +152,10 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
             .filter(|copy| copy.disk == disk && count(&copy.state))
         {
             // Labels of format 2 have digests of 32-bit places.
-            let len = if copy.base >> 32 == 0 { 4 } else { 8 };
+            let number = copy.map.id().number();
+            let len = if number >> 32 == 0 { 4 } else { 8 };
             hash.update(&id.0.to_le_bytes())
-                .update(&copy.base.to_le_bytes()[..len]);
+                .update(&number.to_le_bytes()[..len]);
         }
     }
 
@@ -199,7 +205,7 @@ fn behind(client: &Client, view: &View, is_from_past: bool) -> Vec<(DiskId, Epoc
         }
 
         // A copy that was being made in that epoch, or was added later, also lacks older writes.
-        let now = places(&view.config, id, |state| {
+        let now = digest_of_copies(&view.config, id, |state| {
             has_less(state, epoch) || *state == MemberState::InSync
         });
         let since = if now == whole { epoch } else { Epoch(0) };
@@ -321,9 +327,8 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
 
     for versions in groups.into_values() {
         for (head, data) in distinct(versions) {
-            let renewed = renew(view.epoch(), head, data, copy.blocks);
+            let renewed = renew(view.epoch(), head, data, &copy.map, copy.blocks);
             let incoming = Incoming {
-                base: copy.base,
                 is_syncing: copy.is_syncing(),
                 ..renewed
             };
@@ -450,19 +455,20 @@ fn mark_damaged(head: &mut WriteHead, data: &mut [Option<Bytes>]) {
     }
 }
 
-/// Turns a checked group into a write of this epoch to a mirror of `blocks` blocks. A marker of
-/// loss keeps the version of the damaged block. The caller must set the copy's place and state.
+/// Turns a checked group into a write of this epoch to a copy of `blocks` blocks. A marker of
+/// loss keeps the version of the damaged block. The caller must set the copy's state.
 pub(crate) fn renew(
     epoch: Epoch,
     mut head: WriteHead,
     data: Vec<Option<Bytes>>,
+    map: &CopyMap,
     blocks: u32,
 ) -> Incoming {
     let mirror = head.mirror;
     let mut kept = Vec::new();
     let mut contents = Vec::new();
     for (mut slot, data) in std::mem::take(&mut head.slots).into_iter().zip(data) {
-        if !slot.fits(blocks) {
+        if !slot.fits(blocks) || !SlotPlaces::can_place(map, &slot) {
             continue;
         }
         if !slot.lost {
@@ -479,6 +485,7 @@ pub(crate) fn renew(
         contents.push(data);
     }
 
+    let places = SlotPlaces::of(map, &kept).expect("each slot that is kept has a place");
     head.slots = kept;
     head.mode = WriteMode::Recover;
     head.fresh_data = false;
@@ -490,7 +497,7 @@ pub(crate) fn renew(
         kind: RecordKind::Write,
         head,
         data: contents.into_iter().collect(),
-        base: 0,
+        places,
         epoch,
         is_syncing: false,
     }

@@ -132,12 +132,7 @@ impl<'a> Work<'a> {
             return;
         };
 
-        let Copy {
-            disk, base, blocks, ..
-        } = &self.copy;
-        let regions = disk.with(|core| core.bitmap.free_counts(*base, *blocks));
-        let free: u64 = regions.into_iter().map(u64::from).sum();
-        let lacking = free.saturating_sub(theirs.free);
+        let lacking = self.copy.free_blocks().saturating_sub(theirs.free);
         let is_exact = self.since == Epoch(0) && !self.is_doubtful();
         self.client
             .server

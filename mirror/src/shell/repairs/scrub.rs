@@ -1,5 +1,5 @@
-//! The scrub of one disk: reads its copies in the order of their places, and checks each block
-//! against its tag. Only fingerprints cross the network, until something differs.
+//! The scrub of one disk: reads the pieces of its copies in the order of their addresses, and
+//! checks each block against its tag. Only fingerprints cross the network, until something differs.
 //!
 //! Invariants:
 //! - The place passes a block only after its check. It waits at a copy that is catching up.
@@ -21,13 +21,13 @@ use crate::shell::disk::Disk;
 use crate::shell::repairs::bad_sectors::{OwnCopy, RETRY};
 use crate::shell::repairs::fingerprints;
 use crate::shell::server::{Copy, Server};
-use cluster::config::MemberState;
+use cluster::config::{MemberState, Piece};
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, MirrorId};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The blocks of one turn at the disk: 16 MiB.
-const PIECE_BLOCKS: usize = 4096;
+const TURN_BLOCKS: usize = 4096;
 /// The most blocks in one read of the device: 4 MiB.
 const READ_BLOCKS: u32 = 1024;
 /// A hard disk reads this many unused blocks faster than it waits for the next request.
@@ -72,12 +72,14 @@ pub(crate) fn report(server: &Server) -> ScrubReport {
         report.repaired = report.repaired.saturating_add(record.repaired);
         report.unrepaired = report.unrepaired.saturating_add(record.unrepaired);
 
-        for (_, _, copy) in copies.iter().filter(|(_, on, _)| *on == id) {
-            let blocks = u64::from(copy.blocks);
+        let on_disk = copies.iter().filter(|(_, on, _)| *on == id);
+        for piece in on_disk.flat_map(|(_, _, copy)| copy.pieces()) {
+            let area = piece.area();
+            let blocks = area.end - area.start;
             report.looked += match record.phase {
                 Phase::Never => continue,
                 Phase::Finished => blocks,
-                _ => record.place.saturating_sub(copy.base).min(blocks),
+                _ => record.place.saturating_sub(area.start).min(blocks),
             };
             report.blocks += blocks;
         }
@@ -95,6 +97,13 @@ struct Walk<'a> {
     id: DiskId,
     disk: &'a Arc<Disk>,
     number: u64,
+}
+
+/// The part of a copy that the scrub reaches next.
+struct NextPiece {
+    mirror: MirrorId,
+    copy: Copy,
+    piece: Piece,
 }
 
 impl Walk<'_> {
@@ -133,22 +142,31 @@ impl Walk<'_> {
             }
 
             let place = self.disk.scrub.borrow().place;
-            let Some((mirror, copy)) = self.copy_from(place) else {
+            let Some(NextPiece {
+                mirror,
+                copy,
+                piece,
+            }) = self.piece_from(place)
+            else {
                 break;
             };
-            let end = copy.addr(copy.blocks);
-            let rest = place.max(copy.base)..end;
+            let area = piece.area();
+            let rest = place.max(area.start)..area.end;
             let next = self.disk.with(|core| {
                 // The scrub also checks the summary, so it does not rely on that alone.
                 let written = core.summary.skip_unwritten(rest.clone());
                 core.bitmap.skip_empty(rest.start..written)
             });
 
-            if next == end || self.own(mirror).stays_outdated(copy.state) {
-                self.advance(end, ScrubReport::default());
-            } else if copy.state == MemberState::InSync {
-                self.check_region(mirror, &copy, (next - copy.base) as u32)
-                    .await?;
+            let to_check = piece
+                .index_at(next)
+                .filter(|_| !self.own(mirror).stays_outdated(copy.state));
+            let Some(index) = to_check else {
+                self.advance(area.end, ScrubReport::default());
+                continue;
+            };
+            if copy.state == MemberState::InSync {
+                self.check_region(mirror, &copy, piece, index).await?;
             } else {
                 tokio::time::sleep(RETRY).await;
             }
@@ -175,22 +193,34 @@ impl Walk<'_> {
         }
     }
 
-    /// The disk's first copy that ends behind a place.
-    fn copy_from(&self, place: Addr) -> Option<(MirrorId, Copy)> {
+    /// The first piece of a copy on this disk that ends behind a place.
+    fn piece_from(&self, place: Addr) -> Option<NextPiece> {
         let copies = self.client.server.copies().into_iter();
-        copies
-            .filter(|(_, disk, copy)| *disk == self.id && copy.addr(copy.blocks) > place)
-            .min_by_key(|(_, _, copy)| copy.base)
-            .map(|(mirror, _, copy)| (mirror, copy))
+        let own = copies.filter(|(_, disk, _)| *disk == self.id);
+        let candidates = own.filter_map(|(mirror, _, copy)| {
+            let ahead = copy.pieces().filter(|piece| piece.area().end > place);
+            let piece = ahead.min_by_key(|piece| piece.area().start)?;
+            Some(NextPiece {
+                mirror,
+                copy,
+                piece,
+            })
+        });
+        candidates.min_by_key(|next| next.piece.area().start)
     }
 
-    /// Checks the rest of a region, from block `next` on.
-    async fn check_region(&self, mirror: MirrorId, copy: &Copy, mut next: u32) -> Option<()> {
+    /// Checks the rest of a region within `piece`, from block `next` on.
+    async fn check_region(
+        &self,
+        mirror: MirrorId,
+        copy: &Copy,
+        piece: Piece,
+        mut next: u32,
+    ) -> Option<()> {
         let first = next - next % REGION_BLOCKS;
         let count = copy.region_end(first) - first;
         let turn = self.disk.governor.turn(Chore::Scrub).await;
-        let reading = copy.disk.verified_tags(copy.addr(first), count);
-        let tags = reading.await.ok()?;
+        let tags = copy.verified_tags(first).await.ok()?;
         drop(turn);
 
         // Slow tags may have made the disk drop out, and the comparison would then leave it out.
@@ -198,17 +228,17 @@ impl Walk<'_> {
         own.until_back().await?;
         let region = BlockNo::new(mirror, first);
         let found = self.compare(region, count, fingerprint_of(&tags)).await?;
-        self.advance(copy.addr(next), found);
+        self.advance(piece.addr(next), found);
 
-        for piece in tags[(next - first) as usize..].chunks(PIECE_BLOCKS) {
+        for portion in tags[(next - first) as usize..].chunks(TURN_BLOCKS) {
             let _repairing = self.disk.repairing.lock().await;
-            let suspects = self.find_suspects(mirror, copy, next, piece).await;
+            let suspects = self.find_suspects(mirror, piece, next, portion).await;
             let mut found = own.repair(copy, &suspects, Chore::Scrub).await?;
             let is_used = |tag: &&Option<TagEntry>| tag.is_none_or(|tag| tag.is_allocated());
-            found.checked = piece.iter().filter(is_used).count() as u64;
+            found.checked = portion.iter().filter(is_used).count() as u64;
 
-            next += piece.len() as u32;
-            self.advance(copy.addr(next), found);
+            next += portion.len() as u32;
+            self.advance(piece.addr(next), found);
         }
         Some(())
     }
@@ -256,7 +286,7 @@ impl Walk<'_> {
     async fn find_suspects(
         &self,
         mirror: MirrorId,
-        copy: &Copy,
+        piece: Piece,
         first: u32,
         tags: &[Option<TagEntry>],
     ) -> Vec<u32> {
@@ -285,7 +315,7 @@ impl Walk<'_> {
         for run in runs {
             let start = run[0].0;
             let blocks = (run[run.len() - 1].0 - start + 1) as usize;
-            let read = device.read(data_start + copy.addr(start), blocks).await;
+            let read = device.read(data_start + piece.addr(start), blocks).await;
             // No tag matches empty contents, so a failed read makes its whole run suspect.
             reads.push((run, read.unwrap_or_default()));
         }
@@ -293,7 +323,7 @@ impl Walk<'_> {
 
         for (run, bytes) in reads {
             suspects.extend(mismatches(mirror, run, &bytes));
-            // The hashing of a whole piece would hold up other tasks.
+            // The hashing of all these runs would hold up other tasks.
             tokio::task::yield_now().await;
         }
         suspects

@@ -25,10 +25,8 @@ pub(super) async fn read(
         return Err(Reply::Refused);
     }
 
-    let addrs = Vec::from_iter(blocks.iter().map(|index| copy.addr(*index)));
     let got = copy
-        .disk
-        .read_with(&addrs, effort)
+        .read(&blocks, effort)
         .await
         .map_err(|Faulted| Reply::Faulted)?;
 
@@ -77,7 +75,9 @@ pub(super) async fn read_older(copy: &Copy, blocks: &[u32]) -> Result<(Reply, Ve
 }
 
 async fn older_version(copy: &Copy, index: u32) -> Result<(FoundBlock, Option<Bytes>), Faulted> {
-    let addr = copy.addr(index);
+    let Some(addr) = copy.map.addr(index) else {
+        return Ok((FoundBlock::Damaged(Damage::OF_TAG), None));
+    };
     let (entry, mut data) = loop {
         match copy.disk.with(|core| core.lookup_older(addr)) {
             Lookup::Entry(entry, data) => break (entry, data),
@@ -147,15 +147,15 @@ pub(super) async fn changed(
 /// Reports the inodes and archives with a counter above `counter`, in the next region that may have
 /// any.
 pub(super) async fn newer(copy: &Copy, first: u32, counter: u64) -> Reply {
-    let area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
     // The bitmap has no checksum, so only the summary may skip a region.
-    let start = copy
-        .disk
-        .with(|core| core.summary.skip_up_to(area, counter));
-    let first = (start - copy.base) as u32;
+    let rest = copy.rest_from(first);
+    let first = copy.disk.with(|core| {
+        copy.map
+            .find(rest, |area| core.summary.skip_up_to(area, counter))
+    });
     let next = copy.region_end(first);
 
-    let Ok(entries) = copy.disk.tags(start, next - first).await else {
+    let Ok(entries) = copy.tags(first, next - first).await else {
         return Reply::Faulted;
     };
 
@@ -181,27 +181,30 @@ pub(super) async fn owners(copy: &Copy, claims: &[Ownership]) -> Reply {
         return Reply::Refused;
     }
 
-    let blocks = claims
-        .iter()
-        .flat_map(|claim| claim.indexes().map(|index| (copy.addr(index), claim.owner)));
-    let Ok(others) = copy.disk.not_owned(blocks.collect()).await else {
+    let count = claims.iter().map(|claim| claim.len as usize).sum();
+    let mut backed = Vec::with_capacity(count);
+    let mut refused = Vec::new();
+    for claim in claims {
+        for index in claim.indexes() {
+            match copy.map.addr(index) {
+                Some(addr) => backed.push((addr, claim.owner)),
+                None => refused.push((index, true)),
+            }
+        }
+    }
+    let Ok(others) = copy.disk.not_owned(backed).await else {
         return Reply::Faulted;
     };
 
-    Reply::Owners(
-        others
-            .into_iter()
-            .map(|(addr, is_certain)| ((addr - copy.base) as u32, is_certain))
-            .collect(),
-    )
+    for (addr, is_certain) in others {
+        refused.extend(copy.index_at(addr).map(|index| (index, is_certain)));
+    }
+    Reply::Owners(refused)
 }
 
 /// Reports the copy's free space.
 pub(super) fn space(copy: &Copy) -> Reply {
-    let free = copy
-        .disk
-        .with(|core| core.bitmap.free_counts(copy.base, copy.blocks));
-    Reply::Space(Space::of(copy.blocks, free))
+    Reply::Space(Space::of(copy.blocks, copy.free_counts()))
 }
 
 /// Says for each block whether its contents here are the peer's.
@@ -213,13 +216,17 @@ pub(super) async fn same(copy: &Copy, blocks: Vec<(u32, Option<Digest>)>) -> Res
     let mut same = Vec::with_capacity(blocks.len());
     for (index, theirs) in blocks {
         if theirs.is_none() {
-            same.push(!copy.disk.with(|core| core.is_allocated(copy.addr(index))));
+            same.push(!copy.is_allocated(index));
             continue;
         }
 
+        let Some(addr) = copy.map.addr(index) else {
+            same.push(false);
+            continue;
+        };
         let ours = copy
             .disk
-            .contents(copy.addr(index))
+            .contents(addr)
             .await
             .map_err(|Faulted| Reply::Faulted)?;
         same.push(ours == Some(theirs));
@@ -235,7 +242,8 @@ pub(super) async fn read_back(copy: &Copy, mut blocks: Vec<u32>) -> Result<Reply
 
     let ended = copy.disk.until_read_back().await;
     ended.map_err(|Faulted| Reply::Faulted)?;
-    blocks.retain(|index| copy.disk.is_worn(copy.addr(*index)));
+    let is_worn = |addr| copy.disk.is_worn(addr);
+    blocks.retain(|index| copy.map.addr(*index).is_some_and(is_worn));
     Ok(Reply::Worn(blocks))
 }
 
@@ -244,8 +252,7 @@ async fn entries(copy: &Copy, first: u32, count: u32) -> Result<Vec<Option<TagEn
     if count > TAGS_MAX || first.checked_add(count).is_none_or(|end| end > copy.blocks) {
         return Err(Reply::Refused);
     }
-    copy.disk
-        .tags(copy.addr(first), count)
+    copy.tags(first, count)
         .await
         .map_err(|Faulted| Reply::Faulted)
 }

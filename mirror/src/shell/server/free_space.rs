@@ -5,7 +5,7 @@
 
 use super::{Copy, Server};
 use crate::api::REGION_BLOCKS;
-use crate::format::{Addr, TagEntry};
+use crate::format::TagEntry;
 use crate::message::Reply;
 use crate::shell::disk::Faulted;
 use cluster::MirrorId;
@@ -34,9 +34,12 @@ impl Server {
             unconfirmed = checked.map_err(|Faulted| Reply::Faulted)?;
         }
 
-        let mut words = copy
-            .disk
-            .with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
+        let mut words = match copy.region_of(region * REGION_BLOCKS) {
+            Some(region) => copy
+                .disk
+                .with(|core| core.bitmap.region_free(region.area())),
+            None => vec![0; REGION_BLOCKS as usize / 64],
+        };
         for bit in unconfirmed {
             words[bit / 64] &= !(1 << (bit % 64));
         }
@@ -46,38 +49,44 @@ impl Server {
 
     /// Reports the first block from `first` on that may be in use.
     pub(super) fn skip_empty(&self, copy: &Copy, mirror: MirrorId, first: u32) -> Reply {
-        let rest = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
-        let mut next = copy.disk.with(|core| core.bitmap.skip_empty(rest.clone()));
+        let rest = copy.rest_from(first);
+        let mut next = copy
+            .disk
+            .with(|core| copy.map.find(rest, |area| core.bitmap.skip_empty(area)));
         if self.has_one_current_copy(mirror) {
             next = copy.skip_confirmed(first, next);
         }
-        Reply::Index((next - copy.base) as u32)
+        Reply::Index(next)
     }
 }
 
 impl Copy {
     /// Skips the regions from block `first` on whose bits are confirmed, at most up to `end`.
-    fn skip_confirmed(&self, mut first: u32, end: Addr) -> Addr {
-        while self.addr(first) < end && self.is_confirmed(first) {
+    fn skip_confirmed(&self, mut first: u32, end: u32) -> u32 {
+        while first < end && self.is_confirmed(first) {
             first = self.region_end(first);
         }
-        self.addr(first).min(end)
+        first.min(end)
     }
 
     /// Whether the bitmap surely has each used block in the region of this one.
     fn is_confirmed(&self, index: u32) -> bool {
-        let first = index - index % REGION_BLOCKS;
-        let area = self.addr(first)..self.addr(self.region_end(first));
-        self.disk.with(|core| core.is_bitmap_confirmed(area))
+        self.region_of(index).is_none_or(|region| {
+            self.disk
+                .with(|core| core.is_bitmap_confirmed(region.area()))
+        })
     }
 
     /// Remembers that a read of tags has confirmed the bits of a region, if it has covered one.
     pub(super) fn note_tags_read(&self, first: u32, tags: &[Option<TagEntry>]) {
         let end = first + tags.len() as u32;
         let is_region = first.is_multiple_of(REGION_BLOCKS) && end == self.region_end(first);
-        if is_region && !tags.is_empty() && tags.iter().all(Option::is_some) {
-            self.disk
-                .with(|core| core.bitmap.confirmed.insert(self.addr(first)));
+        if is_region
+            && !tags.is_empty()
+            && tags.iter().all(Option::is_some)
+            && let Some(addr) = self.map.addr(first)
+        {
+            self.disk.with(|core| core.bitmap.confirmed.insert(addr));
         }
     }
 
@@ -89,7 +98,7 @@ impl Copy {
         }
 
         let end = self.region_end(first);
-        let tags = self.disk.tags(self.addr(first), end - first).await?;
+        let tags = self.tags(first, end - first).await?;
         self.note_tags_read(first, &tags);
         Ok((0..tags.len()).filter(|at| tags[*at].is_none()).collect())
     }

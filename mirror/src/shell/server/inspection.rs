@@ -17,14 +17,12 @@ impl Copy {
     pub(crate) fn fingerprints(&self, region: u32, count: u32) -> Vec<Option<Fingerprint>> {
         let wanted_end = region.saturating_add(count.min(FINGERPRINTS_MAX));
         let regions = region..wanted_end.min(self.blocks.div_ceil(REGION_BLOCKS));
-        let blocks = |region| {
-            let first = region * REGION_BLOCKS;
-            self.addr(first)..self.addr(self.region_end(first))
-        };
         self.disk.with(|core| {
-            regions
-                .map(|region| core.summary.fingerprint(blocks(region)))
-                .collect()
+            let fingerprint = |number| match self.region_of(number * REGION_BLOCKS) {
+                Some(region) => core.summary.fingerprint(region.area()),
+                None => fingerprint_of(&[]),
+            };
+            regions.map(fingerprint).collect()
         })
     }
 
@@ -52,8 +50,7 @@ impl Copy {
         let mut with_data = Vec::new();
         if depth != InspectionDepth::Summary || fingerprint.is_none() {
             let _turn = self.disk.governor.turn(chore).await;
-            let count = self.region_end(first) - first;
-            let tags = self.disk.verified_tags(self.addr(first), count).await?;
+            let tags = self.verified_tags(first).await?;
             fingerprint = fingerprint_of(&tags);
             for (tag, index) in tags.iter().zip(first..) {
                 if depth == InspectionDepth::Contents && tag.is_some_and(|tag| tag.has_data) {
@@ -77,9 +74,8 @@ impl Copy {
     ) -> Result<Vec<u32>, Faulted> {
         let mut damaged = Vec::new();
         for some in blocks.chunks(TURN_BLOCKS_MAX) {
-            let places = Vec::from_iter(some.iter().map(|index| self.addr(*index)));
             let turn = self.disk.governor.turn(chore).await;
-            let reads = self.disk.read_with(&places, ReadEffort::Sparing).await?;
+            let reads = self.read(some, ReadEffort::Sparing).await?;
             drop(turn);
 
             for (index, got) in some.iter().zip(reads) {

@@ -4,7 +4,6 @@
 //! notices that some tag of the region is wrong, and the contents then show which one.
 
 use super::Copy;
-use crate::api::REGION_BLOCKS;
 use crate::format::block_checksum;
 use crate::message::READ_BLOCKS_MAX;
 use crate::shell::disk::{Faulted, Got, ReadEffort};
@@ -18,35 +17,33 @@ impl Copy {
         mirror: MirrorId,
         index: u32,
     ) -> Result<bool, Faulted> {
-        let first = index - index % REGION_BLOCKS;
-        let region = self.addr(first)..self.addr(self.region_end(first));
-        if !self
-            .disk
-            .with(|core| core.summary.is_contradicted(region.start))
-        {
+        let Some(region) = self.region_of(index) else {
+            return Ok(false);
+        };
+        let start = region.area().start;
+        if !self.disk.with(|core| core.summary.is_contradicted(start)) {
             return Ok(false);
         }
 
-        let mut used = Vec::from_iter(region.clone());
+        let mut used = Vec::from_iter(region.indexes());
         self.disk
-            .with(|core| used.retain(|addr| core.is_allocated(*addr)));
+            .with(|core| used.retain(|index| core.is_allocated(region.addr(*index))));
         for some in used.chunks(READ_BLOCKS_MAX) {
-            let reads = self.disk.read_with(some, ReadEffort::Sparing).await?;
-            for (addr, read) in some.iter().zip(reads) {
+            let reads = self.read(some, ReadEffort::Sparing).await?;
+            for (&index, read) in some.iter().zip(reads) {
                 // Unreadable contents say nothing about their tag.
                 let Ok(Got::Block(entry, Some(data))) = read else {
                     continue;
                 };
-                let index = (addr - self.base) as u32;
                 let found = block_checksum(mirror, index, entry.version, &entry.tag, Some(&data));
                 if found != entry.checksum {
-                    self.disk.with(|core| core.distrust_tag(*addr, entry));
+                    self.disk
+                        .with(|core| core.distrust_tag(region.addr(index), entry));
                 }
             }
         }
 
-        self.disk
-            .with(|core| core.summary.end_contradiction(region.start));
+        self.disk.with(|core| core.summary.end_contradiction(start));
         Ok(true)
     }
 }

@@ -15,7 +15,7 @@
 
 use crate::events::ResyncProgress;
 use crate::repairs::forecast::{Rest, Speed};
-use cluster::config::{Config, MemberState};
+use cluster::config::{Config, CopyId, MemberState};
 use cluster::{DiskId, Epoch, Incarnation, Layer, MirrorId, VecMap, VecSet, View};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 pub(crate) struct Job {
     mirror: MirrorId,
     disk: DiskId,
-    base: u64,
+    copy: CopyId,
     blocks: u32,
     since: Epoch,
     incarnation: Incarnation,
@@ -45,7 +45,7 @@ impl Job {
         Some(Job {
             mirror,
             disk,
-            base: copy.base,
+            copy: copy.map.id(),
             blocks: info.blocks,
             since,
             incarnation: incarnation_at(config, disk)?,

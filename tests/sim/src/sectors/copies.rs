@@ -4,6 +4,7 @@
 use crate::bay::{CLUSTER, Device};
 use crate::fronts::OpenSsds;
 use crate::world::World;
+use cluster::config::CopyMap;
 use cluster::{DiskId, MirrorId};
 use mirror::format::{Addr, BITS_PER_BLOCK};
 use mirror::testing::SimDisk;
@@ -32,7 +33,7 @@ pub(super) struct StoredCopy {
     pub disk: DiskId,
     pub device: Device,
     pub mirror: MirrorId,
-    base: Addr,
+    map: CopyMap,
     blocks: u32,
 }
 
@@ -54,7 +55,7 @@ impl StoredCopy {
                         disk: member.disk,
                         device,
                         mirror: *id,
-                        base: member.base,
+                        map: member.map.clone(),
                         blocks: mirror.blocks,
                     });
                 }
@@ -64,7 +65,7 @@ impl StoredCopy {
     }
 
     pub(super) fn addr(&self, index: u32) -> Addr {
-        self.base + u64::from(index)
+        self.map.addr(index).expect("the whole mirror is backed")
     }
 
     pub(super) fn layout(&self) -> Result<DiskLayout, String> {
@@ -115,7 +116,7 @@ impl CopyReader<'_> {
     /// Fails if a tag is damaged.
     pub(super) async fn used_blocks(&mut self) -> Result<UsedBlocks, String> {
         let disk = self.copy.disk;
-        let tags = self.reader.tags(self.copy.base, 0, self.copy.blocks).await;
+        let tags = self.reader.tags(&self.copy.map, 0, self.copy.blocks).await;
         let tags = tags.map_err(|error| format!("the tags of {disk} are unreadable: {error}"))?;
 
         let mut used = UsedBlocks::new();
@@ -132,10 +133,10 @@ impl CopyReader<'_> {
 
     /// Finds the blocks that the copy has neither in this version nor in a later one.
     pub(super) async fn flaws(&mut self, used: &UsedBlocks) -> Result<Vec<(u32, Flaw)>, String> {
-        let StoredCopy { mirror, base, .. } = *self.copy;
+        let StoredCopy { mirror, map, .. } = self.copy;
         let mut flaws = Vec::new();
         for run in Vec::from_iter(used.keys().copied()).chunk_by(|a, b| a + 1 == *b) {
-            let read = self.reader.read_run(mirror, base, run[0], run.len() as u32);
+            let read = self.reader.read_run(*mirror, map, run[0], run.len() as u32);
             let blocks = read.await.map_err(|error| error.to_string())?;
             for (index, block) in run.iter().zip(blocks) {
                 let (_, wanted) = used[index];

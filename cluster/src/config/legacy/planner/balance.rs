@@ -12,7 +12,7 @@
 //!   So the balancing ends.
 
 use super::heal::Wanted;
-use crate::config::{Config, Member, MemberState, Waste};
+use crate::config::{Config, Member, MemberState};
 use crate::ids::{MirrorId, REGION_BLOCKS};
 
 /// Gaps below this part of an average disk are not worth a move.
@@ -111,12 +111,8 @@ impl Config {
         };
 
         mirror.members.retain(|copy| copy.disk != worst.disk);
-        let area = Waste {
-            mirror: id,
-            base: worst.base,
-            blocks: mirror.blocks,
-        };
-        self.note_waste(vec![(worst.disk, area)]);
+        let left = worst.waste(id, mirror.blocks);
+        self.note_waste(left);
     }
 
     /// An incomplete copy, or else an unreachable one, or else the one on the fullest node.

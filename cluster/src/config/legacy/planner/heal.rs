@@ -173,16 +173,7 @@ impl Config {
 
             let blocks = mirror.blocks;
             let goes = mirror.members.iter().filter(|m| surplus.contains(&m.disk));
-            left.extend(goes.map(|m| {
-                (
-                    m.disk,
-                    Waste {
-                        mirror: id,
-                        base: m.base,
-                        blocks,
-                    },
-                )
-            }));
+            left.extend(goes.flat_map(|copy| copy.waste(id, blocks)));
             mirror.members.retain(|m| !surplus.contains(&m.disk));
         }
 
@@ -226,14 +217,7 @@ impl Config {
             let blocks = mirror.blocks;
             mirror.members.retain(|m| {
                 if goes(m) {
-                    left.push((
-                        m.disk,
-                        Waste {
-                            mirror: *id,
-                            base: m.base,
-                            blocks,
-                        },
-                    ));
+                    left.extend(m.waste(*id, blocks));
                 }
                 !goes(m)
             });

@@ -4,6 +4,7 @@
 use super::Work;
 use crate::api::Version;
 use crate::format::log::RecordKind;
+use crate::format::places::SlotPlaces;
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use crate::repairs::verdict::{StoredBlock, Verdict};
 use crate::server::disk_core::Incoming;
@@ -83,7 +84,7 @@ impl Work<'_> {
         for _ in 0..ARRIVAL_TRIES {
             let mut missing = Vec::new();
             for (index, version) in versions {
-                let ours = self.copy.disk.tags(self.copy.addr(index), 1).await.ok()?;
+                let ours = self.copy.tags(index, 1).await.ok()?;
                 if ours
                     .into_iter()
                     .flatten()
@@ -109,7 +110,7 @@ impl Work<'_> {
         let mut writes: Vec<BoxFuture<'_, Outcome>> = Vec::new();
         for group in groups {
             if !group.slots.is_empty() {
-                let incoming = self.incoming(group);
+                let incoming = self.incoming(group)?;
                 writes.push(Box::pin(self.client.server.write_copy(disk, incoming)));
             }
         }
@@ -125,7 +126,8 @@ impl Work<'_> {
             .then_some(())
     }
 
-    fn incoming(&self, Blocks { slots, data }: Blocks) -> Incoming {
+    fn incoming(&self, Blocks { slots, data }: Blocks) -> Option<Incoming> {
+        let places = SlotPlaces::of(&self.copy.map, &slots)?;
         let head = WriteHead {
             mirror: self.mirror,
             mode: WriteMode::Copy,
@@ -136,13 +138,13 @@ impl Work<'_> {
             fresh_data: true,
             slots,
         };
-        Incoming {
+        Some(Incoming {
             kind: RecordKind::Write,
             head,
             data: data.into_iter().collect(),
-            base: self.copy.base,
+            places,
             epoch: self.view.epoch(),
             is_syncing: true,
-        }
+        })
     }
 }

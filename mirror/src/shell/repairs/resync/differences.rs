@@ -32,11 +32,7 @@ impl Work<'_> {
             vec![Some(TagEntry::default()); count as usize]
         } else {
             let _turn = self.copy.disk.governor.turn(self.chore).await;
-            self.copy
-                .disk
-                .tags(self.copy.addr(first), count)
-                .await
-                .ok()?
+            self.copy.tags(first, count).await.ok()?
         };
 
         let mut findings = Vec::new();
