@@ -122,7 +122,7 @@ impl Commands {
             }
         }
 
-        if self.node.until_member().await.is_err() {
+        if self.node.base.until_member().await.is_err() {
             bail!(
                 "the voters wait no longer, but have not admitted this node: see 'pulsar status'"
             );

@@ -85,15 +85,16 @@ pub(crate) fn follow(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16], h
 
 /// A daemon that starts does not know the date of the cluster yet.
 fn own_clock_s(node: &Node) -> u64 {
-    Duration::from_nanos(node.wall_clock()).as_secs()
+    Duration::from_nanos(node.base.wall_clock()).as_secs()
 }
 
 /// Returns whether there is a note.
 fn raise_note(node: &Node, series: CrashSeries) -> bool {
-    let name = node.name.get().map_or("", String::as_str);
+    let name = node.base.name.get().map_or("", String::as_str);
     let note = series.note(name, own_clock_s(node));
     let has_note = note.is_some();
-    node.set_own_notes(ProblemCode::DaemonCrashing, Vec::from_iter(note));
+    node.health
+        .set_own_notes(ProblemCode::DaemonCrashing, Vec::from_iter(note));
     has_note
 }
 

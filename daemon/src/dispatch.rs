@@ -13,8 +13,8 @@ use cluster::{BoxFuture, DiskId, NodeId};
 use consensus::shell::state::TOKEN_LIFETIME;
 use failure::{Context, Failure, Outcome, bail};
 use linux::socket::Peer;
-use node::admin::{How, Space};
-use node::{Answers, Collector, in_full};
+use node::{Answers, in_full};
+use node::{How, Space};
 use reports::answer::{Answer, TaskAction};
 use reports::hurt::OlderVersions;
 use std::os::fd::OwnedFd;
@@ -122,13 +122,13 @@ impl Commands {
             Request::Ping => Ok(Answer::done("")),
             Request::Status => Ok(Answer::Status(Box::new(self.status().await))),
             Request::Events { since, follow } => Ok(self.events(since, follow, answers).await),
-            Request::Work => Ok(Answer::Work(node.work().await)),
+            Request::Work => Ok(Answer::Work(node.health.work().await)),
             Request::Programs { order, all } => {
                 Ok(Box::pin(self.viewers.answer(node, order, all)).await)
             }
-            Request::Locks => Ok(Answer::Locks(node.all_locks().await)),
-            Request::Losses => Ok(Answer::Losses(node.all_losses().await)),
-            Request::AcknowledgeLosses => say(node.acknowledge_losses().await),
+            Request::Locks => Ok(Answer::Locks(node.mounts.all_locks().await)),
+            Request::Losses => Ok(Answer::Losses(node.damage.all_losses().await)),
+            Request::AcknowledgeLosses => say(node.damage.acknowledge_losses().await),
             Request::Proceed => say(self.proceed().await),
             Request::History { since_s } => Ok(Answer::History(self.history.report(since_s).await)),
             Request::Alerts(order) => {
@@ -143,9 +143,11 @@ impl Commands {
                 self.token_make(Duration::from_secs(valid_s), uses).await
             }
             Request::TokenList => self.token_list().await,
-            Request::TokenRevoke { token } => say(node.token_revoke(token.as_deref()).await),
+            Request::TokenRevoke { token } => {
+                say(node.members.token_revoke(token.as_deref()).await)
+            }
             Request::NodeLabel { node: name, labels } => {
-                say(node.label(&name, &labels, answers).await)
+                say(node.members.label(&name, &labels, answers).await)
             }
             Request::NodeRemove {
                 node: name,
@@ -158,13 +160,16 @@ impl Commands {
                     cancel,
                     accept_loss,
                 };
-                say(node.node_remove(&name, how, answers).await)
+                say(node.disks.node_remove(&name, how, answers).await)
             }
             Request::Drain {
                 target,
                 dry_run,
                 cancel,
-            } => say(node.drain(&target, how(dry_run, cancel), answers).await),
+            } => say(node
+                .disks
+                .drain(&target, how(dry_run, cancel), answers)
+                .await),
             Request::Address => Ok(Answer::done(self.listen_address()?.to_string())),
             Request::LookFor { node, address } => confirm(self.look_for(NodeId(node), &address)),
             Request::Timings(new) => Box::pin(self.timings(new, answers)).await,
@@ -208,15 +213,18 @@ impl Commands {
                     accept_loss,
                     ..how(dry_run, cancel)
                 };
-                say(node.disk_remove(DiskId(disk), how, answers).await)
+                say(node.disks.disk_remove(DiskId(disk), how, answers).await)
             }
             Request::DiskGrow { disk } => say(self.grow_in_full(DiskId(disk)).await),
             Request::DiskSetClass {
                 disk,
                 class,
                 dry_run,
-            } => say(node.set_class(DiskId(disk), class, dry_run, answers).await),
-            Request::KnowsClasses => confirm(node.require_classes().await),
+            } => say(node
+                .disks
+                .set_class(DiskId(disk), class, dry_run, answers)
+                .await),
+            Request::KnowsClasses => confirm(node.redundancy.require_classes().await),
             Request::DiskAdoptDryRun { path } => {
                 say(self.disk_adopt(&path, None, true, answers).await)
             }
@@ -225,23 +233,24 @@ impl Commands {
 
             Request::Mkfs(order) => say(self.mkfs(order, None).await),
             Request::MkfsWithSpread(order, key) => say(self.mkfs(order, Some(key)).await),
-            Request::FsDelete { fs, dry_run } => {
-                say(node.fs_delete(&fs, how(dry_run, false), answers).await)
-            }
+            Request::FsDelete { fs, dry_run } => say(node
+                .space
+                .fs_delete(&fs, how(dry_run, false), answers)
+                .await),
             Request::FsResolve { fs, keep, dry_run } => {
-                say(node.fs_resolve(&fs, &keep, dry_run).await)
+                say(node.redundancy.fs_resolve(&fs, &keep, dry_run).await)
             }
             Request::FsGrow {
                 fs,
                 size_bytes,
                 dry_run,
-            } => say(node.fs_grow(&fs, size_bytes, dry_run, answers).await),
+            } => say(node.space.fs_grow(&fs, size_bytes, dry_run, answers).await),
             Request::FsSet {
                 fs,
                 setting,
                 dry_run,
-            } => say(node.fs_set(&fs, setting, dry_run, answers).await),
-            Request::FsTrim { fs, dry_run } => say(node.fs_trim(&fs, dry_run).await),
+            } => say(node.space.fs_set(&fs, setting, dry_run, answers).await),
+            Request::FsTrim { fs, dry_run } => say(node.space.fs_trim(&fs, dry_run).await),
 
             Request::KnowsHiddenRoots => Ok(self.prepare_for_mount()),
             Request::Mount {
@@ -272,35 +281,41 @@ impl Commands {
                 fs,
                 action,
                 dry_run,
-            } => Collector::answer(node, &fs, action, dry_run, answers)
+            } => node
+                .space
+                .gc(&fs, action, dry_run, answers)
                 .await
                 .map(Answer::Task),
-            Request::PauseScrub { paused } => node.pause_scrub(paused).await.map(Answer::Task),
-            Request::Scrub { action } => node.scrub(action).await.map(Answer::Task),
+            Request::PauseScrub { paused } => {
+                node.redundancy.pause_scrub(paused).await.map(Answer::Task)
+            }
+            Request::Scrub { action } => node.redundancy.scrub(action).await.map(Answer::Task),
             Request::Fsck {
                 fs, repair: false, ..
-            } => node.fsck(&fs, answers).await.map(Answer::Task),
+            } => node.damage.fsck(&fs, answers).await.map(Answer::Task),
             Request::Fsck {
                 fs, dry_run, older, ..
             } => self.repair_in_full(fs, dry_run, older, answers).await,
-            Request::Priority(new) => say(Box::pin(node.priority(new)).await),
+            Request::Priority(new) => say(Box::pin(node.members.priority(new)).await),
             Request::Heal { enabled, wait_s } => {
-                confirm(Box::pin(node.set_healing(enabled, wait_s)).await)
+                confirm(Box::pin(node.redundancy.set_healing(enabled, wait_s)).await)
             }
 
             Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
             Request::Volumes(order) => Box::pin(self.order_volumes(order, answers)).await,
             Request::Snapshots(fs, order) => {
-                Box::pin(node.order_snapshots(&fs, order, answers)).await
+                Box::pin(node.snapshots.order_snapshots(&fs, order, answers)).await
             }
-            Request::Quotas(fs, order) => Box::pin(node.order_quotas(&fs, order, answers)).await,
+            Request::Quotas(fs, order) => {
+                Box::pin(node.space.order_quotas(&fs, order, answers)).await
+            }
             Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
             Request::Tenancies(fs, order) => {
-                Box::pin(node.order_tenancies(&fs, order, answers)).await
+                Box::pin(node.space.order_tenancies(&fs, order, answers)).await
             }
 
             Request::RenewConsent => confirm(self.renew_consent()),
-            Request::Sync => confirm(node.sync().await),
+            Request::Sync => confirm(node.mounts.sync().await),
             Request::FlushIfPossible => confirm(self.flush_if_possible().await),
             Request::ProbeDisks(scope) => Ok(Answer::Probed {
                 doubts: self.probe_for_command(&scope).await?,
@@ -321,7 +336,7 @@ impl Commands {
 
     async fn grow_in_full(&self, disk: DiskId) -> Outcome<String> {
         let node = self.node.clone();
-        in_full(async move { node.grow_disk(disk).await }).await
+        in_full(async move { node.disks.grow_disk(disk).await }).await
     }
 
     async fn adopt_in_full(self: &Arc<Self>, path: PathBuf, answers: &Answers) -> Outcome<String> {
@@ -352,7 +367,7 @@ impl Commands {
         let node = self.node.clone();
         let answers = answers.clone();
         let report =
-            in_full(async move { node.repair(&fs, dry_run, older, &answers).await }).await?;
+            in_full(async move { node.damage.repair(&fs, dry_run, older, &answers).await }).await?;
         Ok(Answer::Task(report))
     }
 
@@ -374,13 +389,13 @@ impl Commands {
     }
 
     async fn balance(&self, action: TaskAction) -> Outcome<String> {
-        self.node.balance(action).await?;
-        let describe = || node::admin::describe_balance((*self.node.config()).clone());
+        self.node.redundancy.balance(action).await?;
+        let describe = || node::describe_balance((*self.node.config()).clone());
         Ok(tokio::task::block_in_place(describe))
     }
 
     async fn wait_for_absent(&self, answers: &Answers) -> Answer {
-        self.node.wait_for_absent(answers).await;
+        self.node.base.wait_for_absent(answers).await;
         Answer::done("")
     }
 
@@ -397,10 +412,10 @@ impl Commands {
     }
 
     async fn flush_if_possible(&self) -> Outcome<()> {
-        let written = self.node.written();
+        let written = self.node.damage.written();
         tokio::select! {
             biased;
-            () = self.node.write_back() => Ok(()),
+            () = self.node.mounts.write_back() => Ok(()),
             () = written.is_stuck() => {
                 Err(Failure::new("the cluster cannot write now; pulsard keeps the data"))
             }
@@ -409,12 +424,12 @@ impl Commands {
 
     /// Waits until this daemon has taken over from the previous one, and says how that went.
     async fn report_restart(&self, answers: &Answers) -> Outcome<Answer> {
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let mut resumed = std::pin::pin!(self.mounts.resumed());
         let failures = tokio::select! {
             biased;
             failures = &mut resumed => failures,
-            () = self.node.until_data_is_away() => {
+            () = self.node.base.until_data_is_away() => {
                 let text = "pulsard runs again, but its mounts wait, and some data is out of \
                             reach; you can interrupt this command, and follow 'pulsar status'";
                 let _ = answers.send(Answer::Note { text: text.into() }).await;
@@ -446,14 +461,14 @@ impl Commands {
             (false, false) => Space::Pooled(size_bytes),
         };
         let node = self.node.clone();
-        in_full(async move { node.mkfs(&name, copies, space, spread, choice).await }).await
+        in_full(async move { node.space.mkfs(&name, copies, space, spread, choice).await }).await
     }
 
     async fn token_make(&self, valid: Duration, uses: Option<u32>) -> Outcome<Answer> {
         if uses == Some(0) || valid.is_zero() {
             bail!("a token must be valid for at least one machine and one second");
         }
-        self.node.checked_date_s().await;
+        self.node.base.checked_date_s().await;
         let token = self.running.token(valid, uses).await;
         let token = token.context(|| "cannot create a join token".into())?;
         Ok(Answer::Token {
@@ -462,7 +477,7 @@ impl Commands {
     }
 
     async fn token_list(&self) -> Outcome<Answer> {
-        let tokens = self.node.token_list().await?;
+        let tokens = self.node.members.token_list().await?;
         Ok(Answer::Tokens { tokens })
     }
 

@@ -68,7 +68,7 @@ async fn count(node: &Arc<Node>, name: &str, shape: Shape) -> Count {
     let began = Instant::now();
     let (progress, _) = mpsc::channel(1);
     let order = SnapshotOrder::List { with_space: true };
-    let held_bytes = match Box::pin(node.order_snapshots(name, order, &progress)).await {
+    let held_bytes = match Box::pin(node.snapshots.order_snapshots(name, order, &progress)).await {
         Ok(Answer::Snapshots(list)) => list.held_bytes,
         Ok(_) => None,
         // The advice still names the command that shows this error.

@@ -23,7 +23,7 @@ pub(crate) async fn follow(node: Weak<Node>, state_dir: PathBuf, ssds: Arc<Ssds>
     let mut hardware = Hardware::default();
     loop {
         // An open disk stays on its storage.
-        let mut disks = node.upgrade()?.disk_paths();
+        let mut disks = node.upgrade()?.base.disk_paths();
         for ssd in ssds.all() {
             disks.insert(ssd.uuid(), ssd.name().to_owned());
         }
@@ -34,14 +34,16 @@ pub(crate) async fn follow(node: Weak<Node>, state_dir: PathBuf, ssds: Arc<Ssds>
                 .ok()?;
         }
 
-        if let Ok(capacities) = timeout(POLL_INTERVAL, node.upgrade()?.disk_capacities()).await {
+        if let Ok(capacities) =
+            timeout(POLL_INTERVAL, node.upgrade()?.disks.disk_capacities()).await
+        {
             hardware.capacities = capacities;
         }
 
         hardware.lost_fronts = ssds.lost_fronts(&*node.upgrade()?);
         let dir = state_dir.clone();
         hardware.system_disk = spawn_blocking(move || system_disk(&dir)).await.ok()?;
-        node.upgrade()?.set_hardware(hardware.clone());
+        node.upgrade()?.disks.set_hardware(hardware.clone());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

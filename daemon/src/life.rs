@@ -154,7 +154,7 @@ fn refuse_huge_pages() {
 
 /// Returns when this node has left its cluster, which then needs neither its disks nor its vote.
 async fn has_left(node: &Node, cluster: &ClusterNode) {
-    node.has_left().await;
+    node.members.has_left().await;
     let votes = |quorums: &[Quorum]| {
         quorums.is_empty()
             || quorums
@@ -214,7 +214,7 @@ impl Daemon {
                 let text = format!("cannot use the cluster's state on this machine: {why}");
                 Cause::Failed(Failure::new(text))
             }
-            Err(refusal) = self.commands.node.reach_floor() => {
+            Err(refusal) = self.commands.node.members.reach_floor() => {
                 // The older nodes would wait for this one during its stop, if it led them.
                 self.running.cluster.shutdown();
                 Cause::Failed(refusal)
@@ -229,7 +229,7 @@ impl Daemon {
             return Cause::Asked;
         }
 
-        self.commands.node.probe_before_stop().await;
+        self.commands.node.disks.probe_before_stop().await;
         let Err(e) = self.commands.leave_to_systemd(&self.settings).await;
         tracing::warn!("programs lose their open files in this restart: {e}");
         Cause::Asked

@@ -1,7 +1,7 @@
 //! Watches the memory of the machine and of the daemon's control groups, so that the block caches
 //! can follow it.
 //!
-//! Excludes: the limit that follows from the figures (`node::Node::fit_caches`).
+//! Excludes: the limit that follows from the figures (`node::MountTopic::fit_caches`).
 
 use linux::look;
 use linux::mounts::Mounted;
@@ -70,7 +70,7 @@ pub(crate) async fn follow(node: Weak<Node>) {
                 Ok(memory) => {
                     has_warned = false;
                     IS_FITTING.store(true, Ordering::Relaxed);
-                    if node.fit_caches(memory).await {
+                    if node.mounts.fit_caches(memory).await {
                         release();
                     }
                     IS_FITTING.store(false, Ordering::Relaxed);

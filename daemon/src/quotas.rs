@@ -146,7 +146,7 @@ impl Quotas {
             let reader = node.clone();
             let name = name.to_owned();
             node.spawn(async move {
-                let accounts = Box::pin(reader.read_accounts(&name)).await;
+                let accounts = Box::pin(reader.space.read_accounts(&name)).await;
                 let fullest = accounts
                     .as_ref()
                     .map(|accounts| accounts.fullest(usize::MAX))
@@ -154,7 +154,7 @@ impl Quotas {
                 let has_volumes = state.borrow().has_volumes;
                 let mut without_quota = Vec::new();
                 if has_volumes && let Ok(accounts) = &accounts {
-                    without_quota = Box::pin(reader.volumes_without_quota(&name, accounts))
+                    without_quota = Box::pin(reader.space.volumes_without_quota(&name, accounts))
                         .await
                         .unwrap_or_default();
                 }
@@ -310,6 +310,7 @@ impl Quotas {
 
             let mut nodes = BTreeMap::<u64, BTreeSet<String>>::new();
             for tenancy in node
+                .space
                 .tenancies(id)
                 .into_iter()
                 .filter(|tenancy| tenancy.standing != TenancyStanding::Lost)

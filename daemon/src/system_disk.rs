@@ -33,10 +33,10 @@ pub(crate) async fn follow(
 ) {
     let mut next_trial = Instant::now();
     while let Some(node) = node.upgrade() {
-        let has_failed = node.save_failure().is_some();
+        let has_failed = node.health.save_failure().is_some();
         if has_failed || Instant::now() >= next_trial {
             if has_failed || !would_wake_a_disk(&node, &state_dir).await {
-                node.try_saving().await;
+                node.health.try_saving().await;
                 repeat_failed_writes().await;
             }
             next_trial = Instant::now() + TRIAL_EVERY;
@@ -50,7 +50,7 @@ pub(crate) async fn follow(
 /// Whether a write in a directory would reach an idle data disk that can spin down. It then waits
 /// for other work on that disk, such as the node's own probe.
 pub(crate) async fn would_wake_a_disk(node: &Node, dir: &Path) -> bool {
-    let idle_disks = node.idle_disk_paths(TRIAL_EVERY);
+    let idle_disks = node.disks.idle_disk_paths(TRIAL_EVERY);
     let dir = dir.to_owned();
     let look = move || {
         let shares = |disk: &String| power::share_a_spindle(&dir, Path::new(disk));

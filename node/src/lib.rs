@@ -1,70 +1,47 @@
-//! `node`: composes the layers into a node, and holds their upkeep. It uses no socket, file, thread
-//! or FUSE.
+//! `node`: composes the layers into a node, and holds its commands and its background work. It uses
+//! no socket, file, thread or FUSE.
 //!
-//! The daemon and the simulator start the same [`Node`], each from its own [`Parts`].
+//! The daemon and the simulator start the same [`Node`], each from its own [`Parts`]. Each *topic*
+//! is a struct that owns its state, its tasks and its commands, and hands its facts for `status` over
+//! as one value. Its fields are private. A module imports only from the rows below its own.
 //!
-//! - The modules at this level hold the node's state: its disks, file systems, stalls and losses.
-//! - [`admin`] carries out the commands of an administrator.
-//! - [`upkeep`] checks, repairs, scrubs, sweeps and trims.
-//! - [`report`] has the reports, as pure functions of the configuration and of a few facts.
+//! | modules | job |
+//! |---|---|
+//! | `node`, `testing` | starts and stops the topics, routes questions to them, and collects their facts |
+//! | `disks`, `space`, `members` | disks, drains and removals; file systems, quotas, tenancies, trims and garbage collection; join tokens, labels and upgrades |
+//! | `redundancy` | moves of copies, plans, healing and scrubs |
+//! | `damage` | lost writes, lost blocks, `fsck`, and the repair after a revert |
+//! | `snapshots` | snapshots, schedules, holds, restores and replications |
+//! | `mounts` | open file systems, caches, the lists of mounts and locks, and absences |
+//! | `health` | stalls, failing saves, downtimes and the load |
+//! | `base`, `planted` | the layers, the machine, clocks, tasks, proposals, and questions to other nodes |
 
-mod absence_peers;
-pub mod admin;
-mod caches;
-mod clocks;
-mod collector;
-mod contacts;
+mod base;
+mod damage;
 mod disks;
-mod facts;
-mod features;
-mod filesystems;
-mod healing;
-mod history;
-mod host;
-mod load;
-mod locks;
-mod loss_record;
-pub mod losses;
-mod lost_blocks;
+mod health;
+mod members;
+mod mounts;
 mod node;
-mod notice;
-mod outlook;
-mod peers;
 pub mod planted;
-mod programs;
-pub mod questions;
-mod quotas;
-mod roles;
-mod runs;
-mod saves;
-mod shutdown;
+mod redundancy;
 mod snapshots;
-mod stalls;
-mod start;
-mod tenancies;
+mod space;
 pub mod testing;
-pub mod upgrade;
-pub mod upkeep;
-mod waits;
 
-pub use caches::{CACHE_BYTES_MIN, Memory};
-pub use collector::Collector;
-pub use disks::Device;
-pub use disks::idle::ProbeIntervals;
-pub use healing::{Backing, Replacing, SparseFile};
-pub use history::{HistoryLog, LoggedEntry};
-pub use host::Host;
-pub use load::{ClusterMount, LoadCounters};
-pub use loss_record::RECORD_FILE;
-pub use node::{Answers, Deciders, Node, in_full};
-pub use notice::Notice;
-pub use peers::{ProgramsAnswerer, ServicesAnswerer};
-pub use quotas::Accounts;
-pub use runs::{OwnRun, Pulse, RunFacts};
-pub use saves::Save;
-pub use shutdown::Written;
-pub use snapshots::holds::SnapshotHold;
-pub use snapshots::restores::RestoreGuard;
-pub use snapshots::scopes::PreparedScope;
-pub use snapshots::users::UserSearch;
-pub use start::{Between, Parts, Upkeep, cache_of, tags_beside};
+pub use base::history::{HistoryLog, LoggedEntry};
+pub use base::host::{Backing, Host, SparseFile};
+pub use base::notice::Notice;
+pub use base::peers::{ProgramsAnswerer, ServicesAnswerer};
+pub use base::{Answers, Deciders, NodeBase, find_node, in_full};
+pub use damage::{DamageTopic, RECORD_FILE, Written, lost_writes};
+pub use disks::{Device, DiskTopic, ProbeIntervals};
+pub use health::{HealthTopic, LoadCounters, Save};
+pub use members::{MemberTopic, upgrade};
+pub use mounts::{BeginningMount, CACHE_BYTES_MIN, ClusterMount, Memory, MountSearch, MountTopic};
+pub use node::{Between, Node, Parts, Upkeep, cache_of, tags_beside};
+pub use redundancy::{How, RedundancyTopic, Replacing, describe_balance};
+pub use snapshots::{
+    OwnRun, PreparedScope, Pulse, RestoreGuard, SnapshotHold, SnapshotTopic, UserSearch,
+};
+pub use space::{Accounts, Space, SpaceTopic};

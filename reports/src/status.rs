@@ -12,6 +12,7 @@ pub mod classes;
 mod clocks;
 pub mod drives;
 pub mod drops;
+pub mod facts;
 mod fullness;
 mod hardware;
 mod healing;
@@ -37,116 +38,26 @@ pub use blocked::BlockedStatus;
 pub use classes::ClassStatus;
 pub use clocks::ClockOffsets;
 pub use drops::PendingDrop;
+pub use facts::Facts;
 pub use hardware::{Hardware, SystemDisk};
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, ScopeSummary, SnapshotSummary};
 
-use crate::downtimes::Downtime;
 use crate::drives::{Drive, SsdStatus};
-use crate::healing::{HealingFacts, HealingStatus};
+use crate::healing::HealingStatus;
 use crate::json;
-use crate::locks::DatabaseWait;
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Class, Config, MemberState, MirrorInfo};
-use cluster::planner::Healing;
-use cluster::{FsId, Layer, MirrorId, NodeId, VecMap, VecSet, View};
-use consensus::raft::Quorum;
-use failure::Failure;
+use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use lists::{disks, filesystems, mirrors, nodes};
 use mirror::DiskErrors;
 use problems::problems;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The version of everything that is printed as JSON. It grows when a field changes its meaning or
 /// is removed.
 pub const SCHEMA_VERSION: u32 = 1;
-
-/// Facts that the daemon adds to the view.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
-    /// The name in this node's identity. The configuration lacks it after a loss of the Raft state.
-    pub name: Option<String>,
-    /// Whether the node lease holds.
-    pub lease_valid: bool,
-    /// Whether the daemon has just started, and still waits for its first lease.
-    pub is_starting: bool,
-    /// The node that leads the configuration, if this node knows.
-    pub leader: Option<NodeId>,
-    /// The voter sets that currently need a majority. They lag the configuration slightly. Empty
-    /// while they change.
-    pub quorums: Vec<Quorum>,
-    /// Copies being brought up to date.
-    pub resync: Vec<Resync>,
-    /// Used and free space, by name of the file system; only those whose space is known.
-    pub space: BTreeMap<String, SpaceUse>,
-    /// Bytes that programs on this node have written and that are not yet on the disks.
-    pub dirty_bytes: u64,
-    /// Bytes in the block cache of this node.
-    pub cached_bytes: u64,
-    /// Bytes to which the cache of one file system may grow at present.
-    pub cache_limit_bytes: u64,
-    /// Bytes in the tag caches of this node's disks.
-    pub cached_tag_bytes: u64,
-    /// Mounts served by this daemon.
-    pub mounts: Vec<MountInfo>,
-    /// Disks named in a node's configuration file that cannot be used: node, disk, reason.
-    pub disk_errors: Vec<(NodeId, String, Failure)>,
-    /// The nodes' reports about their disks, by id.
-    pub disks: BTreeMap<u32, DiskFacts>,
-    /// Disks that do not answer.
-    pub silent: BTreeSet<u32>,
-    /// Disks that have failed, as their own nodes see it.
-    pub faulted: BTreeSet<u32>,
-    /// The lost blocks that the nodes have found, and that the cluster's list still lacks.
-    pub unrecorded_blocks: cluster::config::LostBlocks,
-    /// The last error of each automatic repair that has failed repeatedly.
-    pub repair_errors: BTreeMap<FsId, String>,
-    /// The schedules whose directories cannot have their due snapshot.
-    pub refused_schedules: Vec<crate::snapshots::RefusedSchedule>,
-    /// The copies that the leader wants to drop.
-    pub pending_drops: Vec<PendingDrop>,
-    /// The last loss of each node, unless it is acknowledged.
-    pub losses: Vec<crate::losses::Loss>,
-    /// The programs that the nodes' mounts refuse after a loss.
-    pub blocked: Vec<BlockedStatus>,
-    /// The processes that have long waited for their turn at a database.
-    pub database_waits: Vec<DatabaseWait>,
-    /// The locations that are out of space: node, location, error.
-    pub no_space: Vec<(NodeId, String, String)>,
-    /// The nodes that cannot save their state, each with the reason.
-    pub save_failures: VecMap<NodeId, String>,
-    /// The mounts of all nodes that are dead, and that the daemons have failed to restore.
-    pub dead_mounts: Vec<Problem>,
-    /// The notes that the daemons raise about themselves.
-    pub own_notes: Vec<(NodeId, Problem)>,
-    /// The stalls of all nodes.
-    pub stalls: Vec<Problem>,
-    /// The length of this node's longest stall.
-    pub stalled_s: u64,
-    /// Each node's findings about its paths and its configuration.
-    pub findings: VecMap<NodeId, cluster::node::Findings>,
-    /// Each node's findings about its machine.
-    pub hardware: VecMap<NodeId, Hardware>,
-    /// The drives of all disks.
-    pub inventory: crate::inventory::Inventory,
-    /// What all nodes know of those that are down.
-    pub downtimes: Vec<Downtime>,
-    /// The program of each node that has answered.
-    pub builds: VecMap<NodeId, Build>,
-    /// The feature level that each of these programs knows.
-    pub levels: VecMap<NodeId, cluster::config::Level>,
-    /// What the cluster could not heal, if this node knows that.
-    pub healing: Option<Healing>,
-    /// Each node's counts of the absences, and its space for stand-ins.
-    pub absences: Vec<HealingFacts>,
-    /// Seconds since the daemon started.
-    pub uptime_s: u64,
-    /// The date of the cluster, with the ages of the dates that it has recorded.
-    pub now: crate::rules::date::Now,
-    /// The offsets of the nodes' clocks, if one of them has been too large for a while.
-    pub clock_offsets: Option<ClockOffsets>,
-}
 
 /// The program that a node runs. The fields are `None` if the node does not answer, or is older
 /// than version 1.0.
@@ -799,6 +710,8 @@ mod tests {
     use super::*;
     use crate::testing::{facts, three, view};
     use cluster::config::DiskHealth;
+    use cluster::planner::Healing;
+    use consensus::raft::Quorum;
 
     use cluster::{DiskId, Epoch};
 

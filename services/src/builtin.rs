@@ -76,7 +76,7 @@ impl<'a> BuiltinTerm<'a> {
 
     /// A number that no other term has had.
     pub(crate) fn seed(&self) -> u64 {
-        self.services.node.wall_clock() ^ u64::from(self.term.0) << 32
+        self.services.node.base.wall_clock() ^ u64::from(self.term.0) << 32
     }
 
     /// Returns as soon as this node is sure that no other node owns the group.

@@ -177,7 +177,7 @@ impl Calls {
         *self.caller.get_or_init(|| Caller {
             node: self.node.cluster().local(),
             life: crate::lock::life(&self.node).unwrap_or_default(),
-            began: self.node.wall_clock(),
+            began: self.node.base.wall_clock(),
         })
     }
 

@@ -58,6 +58,7 @@ impl Lock {
     /// The locks that this node holds.
     pub(crate) fn all(node: &Node) -> Vec<Lock> {
         let held = node
+            .base
             .locks()
             .0
             .list()
@@ -86,7 +87,7 @@ impl Lock {
 
     /// Takes the lock unless another node has it. The term travels in place of a process id.
     pub(crate) async fn take(self, node: &Node, term: Term) -> bool {
-        let locks = node.locks().0;
+        let locks = node.base.locks().0;
         locks
             .lock(
                 self.target(),
@@ -103,6 +104,7 @@ impl Lock {
 
     pub(crate) async fn release(self, node: &Node) {
         let _ = node
+            .base
             .locks()
             .0
             .unlock(self.target(), self.byte, self.range())
@@ -112,12 +114,17 @@ impl Lock {
     /// Whether this node holds the lock, and still has this incarnation. The lock service learns of
     /// a new one a moment later.
     pub(crate) fn is_held(self, node: &Node, since: Incarnation) -> bool {
-        node.locks().0.holds(self.target(), self.byte).is_some() && life(node) == Some(since)
+        node.base
+            .locks()
+            .0
+            .holds(self.target(), self.byte)
+            .is_some()
+            && life(node) == Some(since)
     }
 
     /// The node that has the lock, with its term.
     pub(crate) async fn holder(self, node: &Node) -> Outcome<Option<(NodeId, Term)>> {
-        let locks = node.locks().0;
+        let locks = node.base.locks().0;
         let answer = locks
             .query(self.target(), u64::MAX, self.range(), LockKind::Write)
             .await;

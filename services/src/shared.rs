@@ -59,19 +59,24 @@ impl Services {
     /// Returns the number of its copies if this call has made it.
     pub async fn create_as_safe(&self, name: &str) -> Outcome<Option<u8>> {
         let config = self.node.config();
-        let space = node::admin::Space::Pooled(None);
+        let space = node::Space::Pooled(None);
         if config.fs_named(name).is_some_and(|(_, fs)| fs.formatted) {
             return Ok(None);
         }
 
         let safety::Protection { copies, spread } = safety::wanted(&config);
         let choice = cluster::config::Choice::default();
-        let Err(error) = self.node.mkfs(name, copies, space, spread, choice).await else {
+        let Err(error) = self
+            .node
+            .space
+            .mkfs(name, copies, space, spread, choice)
+            .await
+        else {
             return Ok(Some(copies));
         };
 
         // Another node may create it at the same time.
-        let made = Box::pin(self.node.filesystem(name)).await;
+        let made = Box::pin(self.node.mounts.filesystem(name)).await;
         made.map(|_| None)
             .map_err(|_| Failure::new(format!("cannot create file system {name}: {error}")))
     }

@@ -161,7 +161,7 @@ impl Store {
             require_copies(&config, fs)?;
         }
 
-        let (_, fs) = Box::pin(node.filesystem_until_revert(name)).await?;
+        let (_, fs) = Box::pin(node.mounts.filesystem_until_revert(name)).await?;
         // Readers would otherwise take the tokens from each other.
         fs.keep_access_times(AccessTimes {
             policy: AccessPolicy::Never,

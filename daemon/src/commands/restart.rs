@@ -99,7 +99,7 @@ async fn state_dir_failure(node: &Node, settings: &Settings) -> Option<String> {
     let trial = crate::system_disk::try_write(settings.state_dir.clone());
     match tokio::time::timeout(TRIAL_TIME_MAX, trial).await {
         Ok(Err(error)) if !is_no_space(&error) => Some(error.to_string()),
-        Ok(_) => node.store_failure(),
+        Ok(_) => node.health.store_failure(),
         Err(_) => Some(format!(
             "a trial write has not ended within {} s",
             TRIAL_TIME_MAX.as_secs()
@@ -124,7 +124,7 @@ impl Commands {
     /// start. The stop at a machine's shutdown is a signal, so it never waits for that check.
     pub(crate) async fn probe_for_command(&self, scope: &ProbeScope) -> Outcome<Vec<Problem>> {
         let (doubts, of_next_start) = tokio::join!(
-            Box::pin(self.node.probe_disks(scope)),
+            Box::pin(self.node.disks.probe_disks(scope)),
             Box::pin(self.doubt_about_next_start(scope))
         );
         let mut doubts = doubts?;
@@ -201,7 +201,7 @@ impl Commands {
 
         // Outside the majority a stop saves no more than a crash, and it ends all open files.
         if let Err(e) = &handover
-            && !self.node.is_in_majority()
+            && !self.node.base.is_in_majority()
             && self.mounts.would_survive_crash().await
         {
             tracing::warn!("the mounts stay with pulsar-holder, as after a crash: {e}");
@@ -234,7 +234,7 @@ impl Commands {
 
             // Nodes that restart at once take each other's copies and votes away for a while.
             let misses_others =
-                self.node.is_other_restarting() || must && !self.node.is_in_majority();
+                self.node.members.is_other_restarting() || must && !self.node.base.is_in_majority();
             let has_waited = tried.elapsed() >= IDLE_MAX;
             let was_held_up = misses_others && has_waited || self.node.config().epoch != epoch;
             if handover.is_ok() || !was_held_up || began.elapsed() >= RETRY_TIME_MAX {
@@ -266,7 +266,7 @@ impl Commands {
 
         // Programs keep running while most of their data reaches the disks.
         let written = self.node.mirror().backlog().written;
-        let is_flushed = tokio::time::timeout(HEAD_START, self.node.write_back())
+        let is_flushed = tokio::time::timeout(HEAD_START, self.node.mounts.write_back())
             .await
             .is_ok();
         if !is_flushed && written == self.node.mirror().backlog().written {
@@ -278,7 +278,7 @@ impl Commands {
         tokio::select! {
             biased;
             handover = self.pause_and_save(must) => handover,
-            _ = tokio::time::timeout_at(end, self.node.writes_stand_still(IDLE_MAX)) => Err(late()),
+            _ = tokio::time::timeout_at(end, self.node.health.writes_stand_still(IDLE_MAX)) => Err(late()),
         }
     }
 
@@ -294,7 +294,7 @@ impl Commands {
         let mut opens = BTreeMap::new();
         for mount in passing {
             let name = mount.fs_name();
-            let (_, fs) = self.node.filesystem(name).await?;
+            let (_, fs) = self.node.mounts.filesystem(name).await?;
             opens.insert(name.to_owned(), fs.save_opens().await);
         }
         Ok(opens)
@@ -306,7 +306,7 @@ impl Commands {
 
         self.mounts.resumed().await;
         // A new daemon knows only the incarnation of its predecessor at first.
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let before = self.incarnation();
         let (clients, sockets) = self
             .machine
@@ -320,9 +320,13 @@ impl Commands {
         let opens = self.save_opens(&passing).await?;
 
         // The mounts are paused, so this flush covers everything that programs have written.
-        self.node.close_accounts().await;
-        tokio::join!(self.node.write_back(), self.node.drain_feeds());
+        self.node.space.close_accounts().await;
+        tokio::join!(
+            self.node.mounts.write_back(),
+            self.node.mounts.drain_feeds()
+        );
         self.node
+            .base
             .announce(Notice::Restarting(cluster.local()))
             .await;
         cluster
@@ -331,7 +335,7 @@ impl Commands {
             .await
             .context(what)?;
 
-        let locks = self.node.locks().0.save_locks();
+        let locks = self.node.base.locks().0.save_locks();
         let has_fd_keepers = passing.iter().all(Passing::has_fd_keeper);
         let (mut fds, all_paused) = save(passing, locks, opens)?;
         if before.is_none() || before != self.incarnation() {

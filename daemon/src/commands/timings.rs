@@ -38,7 +38,10 @@ impl Commands {
     pub(crate) async fn timings(&self, new: Option<Timings>, answers: &Answers) -> Outcome<Answer> {
         let initial = self.running.identity.timing;
         if let Some(new) = new {
-            self.node.set_timing(initial, new.timing(), answers).await?;
+            self.node
+                .members
+                .set_timing(initial, new.timing(), answers)
+                .await?;
         }
 
         let timeouts = self.node.config().timeouts(initial);

@@ -167,7 +167,7 @@ impl Commands {
         match &order {
             VolumeOrder::Report(_) | VolumeOrder::Event(..) => {}
             VolumeOrder::Exists(name) if exists(name) => {}
-            _ => self.node.until_member().await?,
+            _ => self.node.base.until_member().await?,
         }
 
         let this = self.clone();
@@ -184,7 +184,7 @@ impl Commands {
                 return Ok(Answer::Volumes(VolumeAnswer::Drivers(self.drivers().await)));
             }
             VolumeOrder::Mounts(fs, name) => {
-                let mounts = Box::pin(self.node.mounts_of_volume(&fs, &name)).await;
+                let mounts = Box::pin(self.node.mounts.mounts_of_volume(&fs, &name)).await;
                 return Ok(Answer::Volumes(VolumeAnswer::Mounts(mounts)));
             }
             VolumeOrder::IsSpacePartial(name) => {
@@ -192,18 +192,18 @@ impl Commands {
                 return Ok(Answer::Volumes(VolumeAnswer::IsSpacePartial(is_partial)));
             }
             VolumeOrder::Date => {
-                let now_s = self.node.checked_date_s().await;
+                let now_s = self.node.base.checked_date_s().await;
                 return Ok(Answer::Volumes(VolumeAnswer::Date(now_s)));
             }
             VolumeOrder::TimeRemoved(fs, keys) => {
                 let Some(id) = self.node.config().fs_named(&fs).map(|(id, _)| id) else {
                     bail!("there is no file system {fs}; 'pulsar fs list' shows them");
                 };
-                let times = self.node.time_removed_volumes(id, &keys);
+                let times = self.node.base.time_removed_volumes(id, &keys);
                 return Ok(Answer::Volumes(VolumeAnswer::RunningTimes(times)));
             }
             VolumeOrder::Copies => {
-                let search = Box::pin(self.node.copied_volumes());
+                let search = Box::pin(self.node.space.copied_volumes());
                 let Ok(copies) = timeout(SEARCH_TIME_MAX, search).await else {
                     bail!("a replica that may have volumes does not answer; see 'pulsar status'");
                 };
@@ -215,7 +215,7 @@ impl Commands {
                     .map(Answer::done);
             }
             VolumeOrder::Set(key, Secret(value)) => {
-                self.node.until_member().await?;
+                self.node.base.until_member().await?;
                 let change = move |all: &mut Shared| {
                     if let Some(value) = value {
                         all.insert(key, value);
@@ -256,14 +256,14 @@ impl Commands {
     }
 
     async fn is_space_partial(&self, name: &str) -> Outcome<bool> {
-        let (_, fs) = self.node.filesystem(name).await?;
+        let (_, fs) = self.node.mounts.filesystem(name).await?;
         let usage = fs.disk().usage().await;
         let usage = usage.context(|| format!("cannot measure {name}"))?;
         Ok(usage.is_partial)
     }
 
     async fn make_for_volumes(&self) -> Outcome<String> {
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let copies = Box::pin(self.services.create_as_safe(FS_NAME)).await?;
         Ok(match copies {
             None => String::new(),
@@ -316,6 +316,7 @@ impl Commands {
                 let saved = tokio::task::block_in_place(|| volumes.save(&parts(&settings)));
                 let failure = saved.err().map(|error| error.message);
                 self.node
+                    .health
                     .note_save(Save::File(SETTINGS_FILE), failure.clone());
 
                 let was_enabled = volumes.is_enabled();

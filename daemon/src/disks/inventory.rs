@@ -67,7 +67,7 @@ impl Identified {
     }
 
     async fn tell(&mut self, node: &Node) {
-        let mut paths = node.disk_paths();
+        let mut paths = node.base.disk_paths();
         let mut open = Vec::from_iter(paths.keys().copied());
         for (id, disk) in &node.config().disks {
             open.extend(node.mirror().front_of(*id).map(|front| front.ssd().uuid()));
@@ -75,7 +75,7 @@ impl Identified {
                 && let Some(path) = paths.remove(&disk.uuid)
                 && let Some(devices) = self.devices(node, *id, disk.uuid, path).await
             {
-                node.set_devices(&disk.uuid, devices);
+                node.disks.set_devices(&disk.uuid, devices);
             }
         }
         self.0.retain(|uuid, _| open.contains(uuid));
@@ -90,7 +90,7 @@ pub(crate) async fn follow(node: Weak<Node>) {
         let mut views = node.cluster().view();
         drop(views.borrow_and_update());
         identified.tell(&node).await;
-        node.save_inventory(&mut saved).await;
+        node.disks.save_inventory(&mut saved).await;
         drop(node);
 
         // A new disk changes the view, and the next command may list it.

@@ -66,13 +66,13 @@ impl LateOpening {
         let name = &self.device.name;
         match self.open().await {
             Ok(()) => {
-                self.node.disk_forgotten(name);
+                self.node.disks.disk_forgotten(name);
                 let text = format!("disk {name} has answered, and is open now");
                 self.node.events().add(Kind::Daemon, false, text);
             }
             Err(why) if self.require_wanted().is_ok() => {
-                self.node.disk_forgotten(name);
-                self.node.disk_failed(name.clone(), why);
+                self.node.disks.disk_forgotten(name);
+                self.node.disks.disk_failed(name.clone(), why);
             }
             Err(why) => tracing::info!("the daemon stops waiting for disk {name}: {why}"),
         }
@@ -80,7 +80,7 @@ impl LateOpening {
 
     fn require_wanted(&self) -> Outcome<()> {
         if let Some(uuid) = self.expected
-            && (self.node.has_disk(&uuid) || self.node.config().retired.contains(&uuid))
+            && (self.node.disks.has_disk(&uuid) || self.node.config().retired.contains(&uuid))
         {
             bail!("an administrator has adopted or removed it");
         }
@@ -125,7 +125,7 @@ impl LateOpening {
             blocks: label.logical_geometry().data_blocks,
             disk,
         };
-        self.node.add_late_device(device).await
+        self.node.disks.add_late_device(device).await
     }
 
     /// The read that the start has given up keeps the device busy until it ends.

@@ -380,11 +380,11 @@ async fn start_node(
     .await?;
 
     files.report_to(&node);
-    let _ = node.name.set(running.identity.name.clone());
+    let _ = node.base.name.set(running.identity.name.clone());
     let losses = Held::all_losses(&left.held, &left.handed, &state_files).context(unreadable)?;
     loss_notes::hand_to(&node, settings, &running.identity.name, losses).await;
     for (path, why) in opened.unusable {
-        node.disk_failed(path, why);
+        node.disks.disk_failed(path, why);
     }
     crate::disks::late::open_in_background(opened.late, &node, settings, &opened.ssds);
 
@@ -426,7 +426,7 @@ fn keep_up(
     });
     // A daemon that is stopping admits no machine.
     let weak = Arc::downgrade(node);
-    running.follow_date(move || weak.upgrade().map_or(u64::MAX, |node| node.date_s()));
+    running.follow_date(move || weak.upgrade().map_or(u64::MAX, |node| node.base.date_s()));
     node.spawn(crate::disks::inventory::follow(Arc::downgrade(node)));
     let hardware = crate::hardware::follow(Arc::downgrade(node), settings.state_dir.clone(), ssds);
     node.spawn(async {
@@ -479,7 +479,8 @@ async fn follow_store(
 ) {
     while failure.changed().await.is_ok() {
         let Some(node) = node.upgrade() else { return };
-        node.note_store_failure(failure.borrow_and_update().clone());
+        node.health
+            .note_store_failure(failure.borrow_and_update().clone());
     }
 }
 
@@ -495,16 +496,17 @@ fn commands(
     ssds: Arc<Ssds>,
 ) -> Arc<Commands> {
     let asked = Arc::downgrade(&mounts);
-    node.set_has_mounts(move || {
+    node.mounts.set_has_mounts(move || {
         asked
             .upgrade()
             .is_some_and(|mounts| !mounts.list().is_empty())
     });
     mounts.answer_for_users();
     let searched = Arc::downgrade(&mounts);
-    node.set_mount_search(Box::new(move |fs| searched.upgrade()?.mount_points_of(fs)));
+    node.mounts
+        .set_mount_search(Box::new(move |fs| searched.upgrade()?.mount_points_of(fs)));
     let listed = Arc::downgrade(&mounts);
-    node.set_mounted(move || {
+    node.mounts.set_mounted(move || {
         listed
             .upgrade()
             .map(|mounts| mounts.list_with_volumes())

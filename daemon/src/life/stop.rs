@@ -35,15 +35,17 @@ impl Daemon {
 
         self.commands.services.close().await;
 
-        let written = node.written();
+        let written = node.damage.written();
         // The writes must not wait for the probes, because the other nodes may be stopping too.
         let probed = Notify::new();
         let stands_still = async {
             if matches!(cause, Cause::Asked) {
-                node.probe_before_stop().await;
+                node.disks.probe_before_stop().await;
             }
             probed.notify_one();
-            node.changes_stand_still(&written, END_IDLE_MAX).await;
+            node.damage
+                .changes_stand_still(&written, END_IDLE_MAX)
+                .await;
         };
         tokio::select! {
             biased;
@@ -59,7 +61,7 @@ impl Daemon {
 
         let told = *node.events().newest().borrow();
         let unsaved = mounts.unsaved().await;
-        let has_lost = written.tell_lost(node).await;
+        let has_lost = written.tell_lost(&node.damage).await;
         loss_notes::save_at_last(node, &self.settings).await;
         if has_lost {
             unsaved.note_recorded();
@@ -124,14 +126,14 @@ impl Daemon {
     /// Ends the mounts, writes their data, and closes the disks.
     async fn flush_and_close(&self, written: &Written, probed: &Notify) {
         let node = &self.commands.node;
-        node.begin_end();
+        node.mounts.begin_end();
         tokio::select! {
             biased;
             () = is_in_majority(&*self.running.cluster) => {}
             () = written.is_stuck() => {}
         }
         self.commands.mounts.stop().await;
-        tokio::join!(node.take_leave(), node.drain_feeds());
+        tokio::join!(node.take_leave(), node.mounts.drain_feeds());
 
         // After `flush` this node manages no tokens, so a later wait would stall the other nodes.
         probed.notified().await;
@@ -168,8 +170,9 @@ impl Daemon {
             &troubles,
             |_| {},
         );
-        let others =
-            async { self.running.cluster.lease_valid() && self.commands.node.share_losses().await };
+        let others = async {
+            self.running.cluster.lease_valid() && self.commands.node.damage.share_losses().await
+        };
         let telling = async { tokio::join!(hooks, others) };
         if tokio::time::timeout(LAST_NEWS_MAX, telling).await.is_err() {
             tracing::warn!("a hook or another node may not have heard of the loss in time");

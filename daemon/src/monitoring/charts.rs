@@ -124,7 +124,7 @@ impl Charts {
     pub(crate) fn load(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16]) -> Arc<Charts> {
         let file = SmallFile::lazy(settings, cluster, FILE);
         let stored = file.load::<Samples>().into_iter();
-        let now_s = node.record_date_s();
+        let now_s = node.base.record_date_s();
         let newest = stored.max_by_key(|samples| {
             let times = samples.load_hour.within(u64::MAX, now_s);
             times.last().map(|(time_s, _)| time_s)
@@ -148,9 +148,9 @@ impl Charts {
 
     /// Waits for the next step, and returns the date.
     async fn next_step(&self, resolution: Resolution) -> u64 {
-        let rest_s = resolution.rest_of_step_s(self.node.record_date_s());
+        let rest_s = resolution.rest_of_step_s(self.node.base.record_date_s());
         tokio::time::sleep(Duration::from_secs(rest_s)).await;
-        self.node.record_date_s()
+        self.node.base.record_date_s()
     }
 
     async fn sample_load(&self) {
@@ -159,7 +159,7 @@ impl Charts {
         let mut in_day_step = Interval::default();
         loop {
             let now_s = self.next_step(LOAD_HOUR).await;
-            let Some(interval) = meter.advance(self.node.load_of_all().await) else {
+            let Some(interval) = meter.advance(self.node.health.load_of_all().await) else {
                 continue;
             };
 
@@ -178,7 +178,7 @@ impl Charts {
     async fn sample_space(&self) {
         loop {
             let now_s = self.next_step(SPACE_HOUR).await;
-            let Some(used) = self.node.used_bytes_by_filesystem().await else {
+            let Some(used) = self.node.space.used_bytes_by_filesystem().await else {
                 continue;
             };
 
@@ -199,15 +199,15 @@ impl Charts {
     /// week. It is 0 if the space has shrunk, and `None` until the samples cover a few hours.
     pub(crate) fn growth_bytes_per_day(&self, fs: &str) -> Option<u64> {
         let (id, _) = self.node.config().fs_named(fs)?;
-        let now_s = self.node.record_date_s();
+        let now_s = self.node.base.record_date_s();
         let samples = self.samples.lock();
         samples.space.get(&id.0)?.growth_bytes_per_day(now_s)
     }
 
     /// The data for the page.
     pub(crate) fn data(&self) -> ChartData {
-        let now_s = self.node.record_date_s();
-        let mut problems = self.node.history().problem_spans(now_s);
+        let now_s = self.node.base.record_date_s();
+        let mut problems = self.node.base.history().problem_spans(now_s);
         let oldest_s = now_s.saturating_sub(SPACE_MONTH.span_s);
         problems.retain(|span| span.ended_s.is_none_or(|ended_s| ended_s >= oldest_s));
         problems.drain(..problems.len().saturating_sub(PROBLEMS_SHOWN));

@@ -50,11 +50,11 @@ impl History {
     pub(crate) fn load(node: &Arc<Node>, settings: &Settings, cluster: [u8; 16]) -> Arc<History> {
         let file = SmallFile::lazy(settings, cluster, FILE);
         for entries in file.load::<Vec<LoggedEntry>>() {
-            node.history().merge(entries);
+            node.base.history().merge(entries);
         }
         Arc::new(History {
             node: node.clone(),
-            node_name: node.name.get().cloned().unwrap_or_default(),
+            node_name: node.base.name.get().cloned().unwrap_or_default(),
             damaged_file: file.damaged_file(),
             file,
             problem_changes: parking_lot::Mutex::default(),
@@ -64,7 +64,7 @@ impl History {
 
     /// Runs until the node stops.
     pub(crate) async fn keep(self: Arc<Self>) {
-        let contents = || self.node.history().to_vec();
+        let contents = || self.node.base.history().to_vec();
         tokio::join!(
             self.file.keep(&self.node, SAVE_EVERY, contents),
             self.follow()
@@ -74,16 +74,16 @@ impl History {
     async fn follow(&self) {
         // A new node first fetches the log, or its own entries would count as the oldest ones. If
         // it finds no majority, it records them all the same.
-        if let Err(failure) = self.node.until_member().await {
+        if let Err(failure) = self.node.base.until_member().await {
             tracing::debug!("the history begins without the other nodes: {failure}");
         }
-        self.node.exchange_history().await;
+        self.node.base.exchange_history().await;
 
         let mut shared_changes = 0;
         let mut exchanged = Instant::now();
         loop {
             self.take_commands().await;
-            let changes = self.node.history().changes();
+            let changes = self.node.base.history().changes();
             if changes != shared_changes {
                 self.file.mark_changed();
             }
@@ -92,7 +92,7 @@ impl History {
             if changes != shared_changes || exchanged.elapsed() >= EXCHANGE_EVERY {
                 shared_changes = changes;
                 exchanged = Instant::now();
-                self.node.exchange_history().await;
+                self.node.base.exchange_history().await;
             }
             sleep(POLL).await;
         }
@@ -107,7 +107,8 @@ impl History {
             Err(_) => Some("the directory with their records does not answer".into()),
         };
 
-        let earlier = std::mem::replace(&mut self.node.history().spool_failure, failure.clone());
+        let earlier =
+            std::mem::replace(&mut self.node.base.history().spool_failure, failure.clone());
         if let (None, Some(why)) = (earlier, failure) {
             tracing::warn!("the history may lack the newest commands: {why}; pulsard keeps trying");
         }
@@ -130,9 +131,9 @@ impl History {
                     text: command.line,
                     what: Happening::Command { user, outcome },
                 };
-                node.history().record(id, entry);
+                node.base.history().record(id, entry);
             })?;
-            node.history().give_up_on_commands(&name, &running);
+            node.base.history().give_up_on_commands(&name, &running);
             Ok(())
         };
         tokio::task::spawn_blocking(take).await?
@@ -140,8 +141,8 @@ impl History {
 
     /// Records the problems that have begun or ended. The caller passes a status every few seconds.
     pub(crate) fn note_problems(&self, status: &Status) {
-        let mut time_ms = by_cluster_date(&self.node, self.node.wall_clock() / 1_000_000);
-        let mut log = self.node.history();
+        let mut time_ms = by_cluster_date(&self.node, self.node.base.wall_clock() / 1_000_000);
+        let mut log = self.node.base.history();
         // After a power failure, a node may be alone with a dead battery.
         if !status.current {
             time_ms = time_ms.max(log.newest_time_ms());
@@ -158,16 +159,16 @@ impl History {
         self.take_commands().await;
         let mut unheard = Vec::new();
         for _ in 0..REPORT_EXCHANGES_MAX {
-            let changes = self.node.history().changes();
-            unheard = self.node.exchange_history().await;
-            if self.node.history().changes() == changes {
+            let changes = self.node.base.history().changes();
+            unheard = self.node.base.exchange_history().await;
+            if self.node.base.history().changes() == changes {
                 break;
             }
         }
 
         let warnings = self.warnings();
-        let now_s = self.node.record_date_s();
-        let log = self.node.history();
+        let now_s = self.node.base.record_date_s();
+        let log = self.node.base.history();
         let mut items = log.timeline(now_s);
         if let Some(since_s) = since_s {
             let oldest_s = now_s.saturating_sub(since_s);
@@ -183,7 +184,7 @@ impl History {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let Some(why) = &self.node.history().spool_failure {
+        if let Some(why) = &self.node.base.history().spool_failure {
             warnings.push(format!(
                 "the newest commands of this node may be missing: {why}"
             ));
@@ -209,15 +210,15 @@ impl History {
     /// Passes the last entries on, because the machine may be shutting down, or leaving for good.
     pub(crate) async fn close(&self) {
         self.take_commands().await;
-        let entries = self.node.history().to_vec();
-        tokio::join!(self.file.close(entries), self.node.exchange_history());
+        let entries = self.node.base.history().to_vec();
+        tokio::join!(self.file.close(entries), self.node.base.exchange_history());
     }
 }
 
 /// Corrects a recent time of this machine's clock, if most nodes disagree with that.
 fn by_cluster_date(node: &Node, own_ms: u64) -> u64 {
-    let date_s = node.record_date_s();
-    let own_s = Duration::from_nanos(node.wall_clock()).as_secs();
+    let date_s = node.base.record_date_s();
+    let own_s = Duration::from_nanos(node.base.wall_clock()).as_secs();
     // A new second can begin between the two readings.
     if own_s.abs_diff(date_s) <= 1 {
         return own_ms;

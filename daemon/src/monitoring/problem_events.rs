@@ -78,7 +78,7 @@ impl ProblemEvents {
     }
 
     fn observe(&self, status: &Status, uptime: Duration) {
-        let now_s = self.node.record_date_s();
+        let now_s = self.node.base.record_date_s();
         let mut changes = Vec::new();
         self.watch
             .send_modify(|watch| changes = watch.observe(status, uptime, now_s));

@@ -125,7 +125,8 @@ impl Mounts {
         small_files.add(node::Save::Mounts, record);
 
         let blocklist = Arc::new(MountBlocklist::default());
-        node.set_blocklist(Arc::<MountBlocklist>::downgrade(&blocklist));
+        node.damage
+            .set_blocklist(Arc::<MountBlocklist>::downgrade(&blocklist));
         node.spawn(blocklist.clone().follow());
         Arc::new(Mounts {
             node,

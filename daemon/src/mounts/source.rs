@@ -38,7 +38,7 @@ impl<'a> Source<'a> {
             return Ok(None);
         };
 
-        let opened = node.filesystem(fs).await?.1;
+        let opened = node.mounts.filesystem(fs).await?.1;
         // Another node may have taken the snapshot just now.
         opened.disk().until_snapshot_point().await;
         let unknown = || {

@@ -49,7 +49,7 @@ impl Viewers {
         let viewers = Arc::<Viewers>::default();
         let answering = viewers.clone();
         let own = Arc::downgrade(node);
-        node.answer_for_programs(Arc::new(move |order| {
+        node.mounts.answer_for_programs(Arc::new(move |order| {
             let viewers = answering.clone();
             let node = own.upgrade();
             Box::pin(async move { Some(viewers.carry_out(&node?, order).await) })
@@ -66,7 +66,7 @@ impl Viewers {
     ) -> Answer {
         let others = async {
             if all {
-                node.programs_of_others(order).await
+                node.mounts.programs_of_others(order).await
             } else {
                 Vec::new()
             }
@@ -162,7 +162,7 @@ async fn name_files(node: &Arc<Node>, ranked: Vec<ranking::Ranked>) -> Vec<Progr
     let mut searches = JoinSet::new();
     for ranking::Ranked { mut program, files } in ranked {
         for (file, counts) in files {
-            let Some(fs) = node.fs_name_of(file.ino) else {
+            let Some(fs) = node.mounts.fs_name_of(file.ino) else {
                 continue;
             };
             let place = (programs.len(), program.files.len());
@@ -189,5 +189,5 @@ async fn path_of(node: Arc<Node>, fs: String, file: BusyFile) -> Option<String> 
     if file.is_in_snapshot {
         return Some("/.snapshots".into());
     }
-    node.path_in(&fs, file.ino, file.generation).await
+    node.mounts.path_in(&fs, file.ino, file.generation).await
 }

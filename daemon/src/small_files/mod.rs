@@ -171,7 +171,8 @@ impl SmallFiles {
         }
 
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
-            node.note_save(save, error.map(|error| error.to_string()));
+            node.health
+                .note_save(save, error.map(|error| error.to_string()));
         }
     }
 }

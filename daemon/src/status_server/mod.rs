@@ -185,11 +185,11 @@ impl StatusServer {
             return Ok(fresh.clone());
         }
 
-        let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
+        let scrub = timeout(SCRUB_TIME_MAX, node.redundancy.scrub(TaskAction::Status));
         let (status, work, mounts, scrub) = tokio::join!(
             self.commands.status(),
-            node.work(),
-            node.mounts_of_all(),
+            node.health.work(),
+            node.mounts.mounts_of_all(),
             scrub
         );
         let status = public::status(status)?;
@@ -197,7 +197,7 @@ impl StatusServer {
         let tasks = scrub
             .into_iter()
             .flatten()
-            .chain([node.collector().report()]);
+            .chain([node.space.collector_report()]);
         let events = node
             .events()
             .since(0)

@@ -114,8 +114,8 @@ struct Opened {
 
 impl Opened {
     async fn new(node: &Arc<Node>, name: &str) -> Outcome<Opened> {
-        node.until_member().await?;
-        let (id, fs) = node.filesystem_until_revert(name).await?;
+        node.base.until_member().await?;
+        let (id, fs) = node.mounts.filesystem_until_revert(name).await?;
         Ok(Opened {
             node: node.clone(),
             id,
@@ -141,11 +141,12 @@ impl Opened {
     /// Holds a snapshot against the schedule and its expiry, as long as the result lives.
     async fn hold(&self, snapshot: &Snapshot, work: Work) -> SnapshotHold {
         self.node
+            .snapshots
             .hold_snapshot(self.id, snapshot.number, work)
             .await
     }
 
-    /// Takes a snapshot. That of a replication expires after [`Node::note_common`] has named a
+    /// Takes a snapshot. That of a replication expires after [`node::SnapshotTopic::note_common`] has named a
     /// later one.
     async fn take(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>) -> Outcome<Snapshot> {
         let expires = matches!(
@@ -170,6 +171,7 @@ impl Opened {
     ) -> Outcome<Snapshot> {
         let take = |free| {
             self.node
+                .snapshots
                 .take_snapshot(&self.name, free, origin.clone(), uuid, expiry)
         };
         self.under_free_name(name, take).await
@@ -218,12 +220,13 @@ impl Opened {
     /// Deletes those of these snapshots that nobody holds.
     async fn delete<'a>(&self, snapshots: impl Iterator<Item = &'a Snapshot>) -> Outcome<()> {
         self.node
+            .snapshots
             .delete_snapshots(self.id, snapshots.map(|snapshot| snapshot.number).collect())
             .await
     }
 
     async fn change(&self, command: SnapshotCommand) -> Outcome<()> {
-        self.node.change_snapshots(self.id, command).await
+        self.node.snapshots.change_snapshots(self.id, command).await
     }
 
     /// The origin of a snapshot that ends with this daemon.
@@ -234,7 +237,7 @@ impl Opened {
 
 /// The date of the cluster in seconds since 1970.
 fn now(node: &Node) -> u64 {
-    node.date_s()
+    node.base.date_s()
 }
 
 fn socket(fd: Option<OwnedFd>) -> Outcome<tokio::net::UnixStream> {
@@ -391,6 +394,7 @@ impl Commands {
             }
             Order::Roles => self
                 .node
+                .base
                 .until_member()
                 .await
                 .and_then(|()| report(TransferReport::Roles(role::roles(&self.node)))),

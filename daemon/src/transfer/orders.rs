@@ -408,6 +408,7 @@ impl Commands {
 
         let mut replies = self
             .node
+            .base
             .ask_for_target(&others, serde_json::json!(route), TRIAL_TIME_MAX)
             .await;
         let lines = others.iter().filter_map(|node| {
@@ -456,7 +457,7 @@ impl Commands {
 
     pub(super) fn answer_for_targets(self: &Arc<Self>) {
         let this = Arc::downgrade(self);
-        self.node.answer_for_targets(Arc::new(move |route| {
+        self.node.base.answer_for_targets(Arc::new(move |route| {
             let this = this.upgrade();
             Box::pin(async move {
                 Some(serde_json::json!({ "tried": this?.try_for_other(route).await }))
@@ -543,7 +544,7 @@ impl Commands {
             Err(why) => bail!("cannot copy {name} to {target}: {why}"),
         }
 
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         // The timetable must not begin the first run, if that is a special one.
         let task_lock = if wish.start == Start::Plain {
             None
@@ -589,7 +590,7 @@ impl Commands {
         let config = self.node.config();
         if config.level >= Level::GUARDS {
             let command = SiteCommand::Edit(target.to_owned(), Box::new(edit));
-            return self.node.change_sites(fs.id, command).await;
+            return self.node.snapshots.change_sites(fs.id, command).await;
         }
 
         // Window rc.4: its log cannot compare, so a change from the last moment can still get lost.
@@ -599,7 +600,7 @@ impl Commands {
             replica, options, ..
         } = edit;
         let command = SiteCommand::Replicate(target.to_owned(), Box::new((replica, options)));
-        self.node.change_sites(fs.id, command).await
+        self.node.snapshots.change_sites(fs.id, command).await
     }
 
     pub(super) async fn remove_replica(&self, fs: &Opened, target: &str) -> Outcome<String> {
@@ -643,7 +644,7 @@ impl Commands {
             && before.replicas.is_empty()
             && fs.snapshots().last_whole().is_some()
         {
-            self.node.set_default_schedule(fs.id).await?;
+            self.node.snapshots.set_default_schedule(fs.id).await?;
         }
 
         let mut lines = vec![format!(

@@ -91,13 +91,13 @@ impl Opened {
     ) -> Outcome<Snapshot> {
         let expiry = match lifetime {
             Lifetime::Passing => None,
-            Lifetime::Usual => Some(self.node.usual_expiry()),
+            Lifetime::Usual => Some(self.node.snapshots.usual_expiry()),
             Lifetime::Forever => Some(Expiry::Never),
         };
         let (name, origin) = if lifetime == Lifetime::Passing {
             ("present".to_owned(), self.passing())
         } else {
-            let now_s = self.node.checked_date_s().await;
+            let now_s = self.node.base.checked_date_s().await;
             (format!("before-restore-{}", name_at(now_s)), Origin::Manual)
         };
 
@@ -106,6 +106,7 @@ impl Opened {
         };
         let take = |free| {
             self.node
+                .snapshots
                 .take_scoped(scope.clone(), free, origin.clone(), expiry)
         };
         self.under_free_name(&name, take).await
@@ -131,10 +132,12 @@ impl Opened {
         let node = &self.node;
         let prepared = if lifetime == Lifetime::Passing {
             let within = Vec::from_iter(paths.iter().map(|path| path.0.to_vec()));
-            node.prepare_scope_within(&self.name, &borders, &within, &mut progress)
+            node.snapshots
+                .prepare_scope_within(&self.name, &borders, &within, &mut progress)
                 .await
         } else {
-            node.prepare_scope(&self.name, &borders, &mut progress)
+            node.snapshots
+                .prepare_scope(&self.name, &borders, &mut progress)
                 .await
         };
         match prepared {

@@ -118,8 +118,11 @@ fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica, 
 }
 
 pub(super) async fn status(node: &Node) -> Outcome<Vec<ReplicaStatus>> {
-    node.until_member().await?;
-    let (unchecked, runs) = tokio::join!(node.unchecked_targets(), node.runs_under_way());
+    node.base.until_member().await?;
+    let (unchecked, runs) = tokio::join!(
+        node.snapshots.unchecked_targets(),
+        node.snapshots.runs_under_way()
+    );
     let config = node.config();
     let describe =
         |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
@@ -128,7 +131,7 @@ pub(super) async fn status(node: &Node) -> Outcome<Vec<ReplicaStatus>> {
                 config.snapshots_of(id),
                 target,
                 replica,
-                &node.now(),
+                &node.base.now(),
             );
             let is_stranded = is_stranded(&config, replica);
             let (sender, failure) = if is_stranded {
@@ -208,7 +211,7 @@ impl Opened {
 
     /// Stores where a target lies. This node has reached it, so it takes a stranded replication.
     pub(super) async fn record_contact(&self, target: &str, report: &TargetReport) -> Outcome<()> {
-        self.node.note_contact(self.id, target);
+        self.node.snapshots.note_contact(self.id, target);
         let config = self.node.config();
 
         let all = config.snapshots_of(self.id);
@@ -216,7 +219,7 @@ impl Opened {
             && all.target_places.get(target) != Some(&place.kind())
         {
             let command = SiteCommand::Place(target.into(), place.kind());
-            self.node.change_sites(self.id, command).await?;
+            self.node.snapshots.change_sites(self.id, command).await?;
         }
 
         if let Some(replica) = all.replicas.get(target)
@@ -224,7 +227,7 @@ impl Opened {
         {
             let local = self.node.cluster().local();
             let command = SiteCommand::TakeOver(target.into(), local);
-            self.node.change_sites(self.id, command).await?;
+            self.node.snapshots.change_sites(self.id, command).await?;
             let node = node_name(&config, local);
             let text = format!("{node} copies {} to {target} from now on", self.name);
             self.node.events().add(Kind::Task, false, text);
@@ -251,6 +254,7 @@ impl Opened {
 
         if known.unwrap_or_default() != lacks {
             self.node
+                .snapshots
                 .change_sites(self.id, SiteCommand::Lacks(target.into(), lacks))
                 .await?;
         }
@@ -342,6 +346,7 @@ impl Commands {
             if before.failure.stopped_by.as_ref() != Some(&why)
                 && let Err(error) = self
                     .node
+                    .snapshots
                     .change_snapshots(id, SnapshotCommand::Ran(target.into(), Err(why)))
                     .await
             {
@@ -366,7 +371,7 @@ impl Commands {
             &fs.snapshots(),
             target,
             &runner.replica,
-            &self.node.now(),
+            &self.node.base.now(),
         );
         let result = runner.watch(Box::pin(runner.run())).await?;
         let (
@@ -557,7 +562,7 @@ impl Commands {
             }
 
             let cluster = self.node.cluster();
-            let now_s = self.node.checked_date_s().await;
+            let now_s = self.node.base.checked_date_s().await;
             let config = self.node.config();
 
             let checked_before = std::mem::take(&mut checked);

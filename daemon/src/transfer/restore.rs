@@ -66,7 +66,7 @@ impl Opened {
         self.node.spawn(async move {
             let _ = socket.read_u8().await;
             drop(hold);
-            this.node.record_holds(this.id).await;
+            this.node.snapshots.record_holds(this.id).await;
             drop(socket);
         });
         Ok(warning)
@@ -79,8 +79,8 @@ impl Opened {
         snapshots: (&Snapshot, &Snapshot),
         meter: &Meter,
     ) -> Outcome<Plan> {
-        let dead = self.node.dead_directories(self.id).await;
-        let lost = self.node.all_lost_blocks().await;
+        let dead = self.node.mounts.dead_directories(self.id).await;
+        let lost = self.node.damage.all_lost_blocks().await;
         let means = Means {
             keeps_present: order.saves,
             dead,
@@ -153,6 +153,7 @@ impl Opened {
         let progress = &mut |text: &str, done, total| meter.set(text, done, total);
         let mut guard = self
             .node
+            .snapshots
             .begin_restore(self.id, snapshot.number, show_path(&path.0), progress)
             .await?;
         let restoring = self.restore_while(order, snapshot, Some(&mut guard), goes_on, meter);
@@ -163,7 +164,7 @@ impl Opened {
 
     /// Makes all kernels check permissions against the restored owners of these inodes.
     async fn announce_owners(&self, reowned: &[fs::Ino], meter: &Meter) {
-        let notices = self.node.notices();
+        let notices = self.node.base.notices();
         for (done, ino) in (0..).zip(reowned) {
             meter.set("announcing new owners", done, reowned.len() as u64);
             notices.heed(ino.object()).await;
@@ -189,7 +190,7 @@ impl Opened {
         };
         if order.beside_programs != BesidePrograms::Proceed {
             meter.set("writing back mapped files", 0, 0);
-            self.node.gather_mapped_stores(self.id).await;
+            self.node.snapshots.gather_mapped_stores(self.id).await;
         }
         let paths = [path.clone()];
         let present = self.capture_present(&paths, lifetime, meter).await?;
@@ -257,7 +258,7 @@ impl Opened {
             path: show_path(&path.0),
             reason: reason(why),
         });
-        let above_limits = self.node.accounts_above_limits(&self.fs).await;
+        let above_limits = self.node.space.accounts_above_limits(&self.fs).await;
         Ok(RestoreReport {
             failed: restored.failed,
             damaged: restored.damaged,

@@ -61,7 +61,7 @@ fn judge(all: &Snapshots, applicant: &Applicant) -> Result<Terms, &'static str> 
 
 pub(super) fn roles(node: &Node) -> Vec<RoleStatus> {
     let config = node.config();
-    let now = node.now();
+    let now = node.base.now();
     let roles = config.filesystems.iter().filter_map(|(id, info)| {
         let all = config.snapshots_of(*id);
         let whole = all.last_whole().map(|whole| &whole.title);
@@ -94,8 +94,9 @@ impl Opened {
                 self.name
             );
         }
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         self.node
+            .snapshots
             .change_sites(self.id, SiteCommand::Demote(seen))
             .await
     }
@@ -105,6 +106,7 @@ impl Opened {
         let is_news = all.sites.is_read_only() && all.as_replica.every_s != every_s;
         if is_news {
             self.node
+                .snapshots
                 .change_sites(self.id, SiteCommand::Expect(every_s))
                 .await?;
         }
@@ -139,11 +141,13 @@ impl Opened {
             }
             RoleOrder::Promote => {
                 let text = format!("{name} is writable now, and refuses its old source");
-                return Ok(Answer::done(if self.node.promote(self.id).await? {
-                    text
-                } else {
-                    String::new()
-                }));
+                return Ok(Answer::done(
+                    if self.node.snapshots.promote(self.id).await? {
+                        text
+                    } else {
+                        String::new()
+                    },
+                ));
             }
             RoleOrder::Expect(every_s) => {
                 self.expect_streams(Some(*every_s)).await?;
@@ -151,7 +155,7 @@ impl Opened {
             }
             RoleOrder::Retire => return self.retire().await.map(Answer::done),
             RoleOrder::MakeSpace(bytes) => {
-                self.node.make_space(name, *bytes).await?;
+                self.node.snapshots.make_space(name, *bytes).await?;
                 return Ok(Answer::done(""));
             }
             RoleOrder::Admit(applicant) => {
@@ -169,7 +173,7 @@ impl Opened {
                     }
                     Terms::NewReplica => {
                         self.demote(all.sites.changes).await?;
-                        self.node.set_default_schedule(self.id).await?;
+                        self.node.snapshots.set_default_schedule(self.id).await?;
                     }
                     Terms::WayBack(_) => self.demote(all.sites.changes).await?,
                 }
@@ -181,7 +185,10 @@ impl Opened {
                 } else if !all.sites.is_read_only() {
                     bail!("{name} is no replica; 'pulsar replicate status' shows the roles");
                 }
-                self.node.change_sites(self.id, SiteCommand::Refuse).await?;
+                self.node
+                    .snapshots
+                    .change_sites(self.id, SiteCommand::Refuse)
+                    .await?;
                 Role::Promoting
             }
         };

@@ -530,6 +530,7 @@ impl Runner<'_> {
         self.release(&course.report, Some(&stream.to), 0).await?;
         self.fs
             .node
+            .snapshots
             .note_common(self.fs.id, stream.from.as_ref(), &stream.to)
             .await
     }

@@ -215,7 +215,7 @@ impl Opened {
             )
         });
         for old in &replicas[..replicas.len().saturating_sub(REPLICAS_KEPT)] {
-            self.node.retire_received(self.id, old).await?;
+            self.node.snapshots.retire_received(self.id, old).await?;
         }
 
         let all = self.snapshots();
@@ -238,7 +238,10 @@ impl Opened {
                 .await?;
         }
 
-        self.node.note_common(self.id, from, &taken).await?;
+        self.node
+            .snapshots
+            .note_common(self.id, from, &taken)
+            .await?;
         Ok(taken.title.name)
     }
 }

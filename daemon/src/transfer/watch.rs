@@ -13,7 +13,11 @@ impl Runner<'_> {
     /// Carries out a run or a comparison. Fails if an administrator has given it up meanwhile.
     pub(super) async fn watch<T>(&self, work: impl Future<Output = T>) -> Outcome<T> {
         let pulse = self.meter.pulse.clone();
-        let _run = self.fs.node.announce_run(self.fs.id, self.target, pulse);
+        let _run = self
+            .fs
+            .node
+            .snapshots
+            .announce_run(self.fs.id, self.target, pulse);
         let mut views = self.fs.node.cluster().view();
         let mut work = std::pin::pin!(work);
         loop {

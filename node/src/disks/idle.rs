@@ -4,7 +4,7 @@
 //!
 //! Excludes: the probes that a command asks for (`probes`).
 
-use crate::node::Node;
+use crate::disks::DiskTopic;
 use cluster::config::Class;
 use cluster::{DiskId, Instant};
 use mirror::DiskPart;
@@ -67,15 +67,15 @@ impl Activity {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(node: Weak<Node>, intervals: ProbeIntervals) {
-    while let Some(node) = node.upgrade() {
-        node.probe_idle(intervals);
-        drop(node);
+pub(crate) async fn run(topic: Weak<DiskTopic>, intervals: ProbeIntervals) {
+    while let Some(topic) = topic.upgrade() {
+        topic.probe_idle(intervals);
+        drop(topic);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-impl Node {
+impl DiskTopic {
     /// The seconds since a disk's own device has last answered.
     pub(crate) fn idle_s(&self, disk: DiskId) -> Option<u64> {
         let last_answer = self
@@ -83,13 +83,13 @@ impl Node {
             .lock()
             .get(&(disk, DiskPart::Back))?
             .last_answer;
-        Some(self.cluster.now().since(last_answer).as_secs())
+        Some(self.base.cluster.now().since(last_answer).as_secs())
     }
 
     /// The paths of this node's disks whose devices have answered nothing for some time.
     pub fn idle_disk_paths(&self, time: Duration) -> Vec<String> {
-        let mut paths = self.disk_paths();
-        for (id, disk) in &self.config().disks {
+        let mut paths = self.base.disk_paths();
+        for (id, disk) in &self.base.config().disks {
             if self
                 .idle_s(*id)
                 .is_some_and(|idle_s| idle_s < time.as_secs())
@@ -101,20 +101,20 @@ impl Node {
     }
 
     fn probe_idle(self: &Arc<Self>, intervals: ProbeIntervals) {
-        let config = self.config();
+        let config = self.base.config();
         self.activities
             .lock()
             .retain(|(disk, _), _| config.serves(*disk));
 
         for (id, disk) in &config.disks {
-            if disk.node != self.cluster.local() || !config.serves(*id) {
+            if disk.node != self.base.cluster.local() || !config.serves(*id) {
                 continue;
             }
 
             for part in [DiskPart::Back, DiskPart::Front] {
                 let is_flash = part == DiskPart::Front || config.class_of(*id) == Some(Class::Ssd);
                 if is_flash && self.take_probe_turn(*id, part, intervals.ssd) {
-                    self.mirror.begin_probe(*id, part);
+                    self.base.mirror.begin_probe(*id, part);
                 } else if !is_flash && self.take_probe_turn(*id, part, intervals.hdd) {
                     self.probe_unless_asleep(*id, &disk.uuid);
                 }
@@ -123,10 +123,10 @@ impl Node {
     }
 
     fn take_probe_turn(&self, disk: DiskId, part: DiskPart, interval: Duration) -> bool {
-        let Some(answers) = self.mirror.answers_of(disk, part) else {
+        let Some(answers) = self.base.mirror.answers_of(disk, part) else {
             return false;
         };
-        let now = self.cluster.now();
+        let now = self.base.cluster.now();
         let mut activities = self.activities.lock();
         let activity = activities
             .entry((disk, part))
@@ -135,14 +135,14 @@ impl Node {
     }
 
     fn probe_unless_asleep(self: &Arc<Self>, disk: DiskId, uuid: &[u8; 16]) {
-        let path = self.paths.lock().get(uuid).cloned().unwrap_or_default();
-        let is_asleep = self.host.is_asleep(&path);
-        let node = Arc::downgrade(self);
-        self.spawn(async move {
+        let path = self.base.path_of_disk(uuid).unwrap_or_default();
+        let is_asleep = self.base.host.is_asleep(&path);
+        let weak = Arc::downgrade(self);
+        self.base.spawn(async move {
             if !is_asleep.await
-                && let Some(node) = node.upgrade()
+                && let Some(topic) = weak.upgrade()
             {
-                node.mirror.begin_probe(disk, DiskPart::Back);
+                topic.base.mirror.begin_probe(disk, DiskPart::Back);
             }
         });
     }

@@ -1,7 +1,7 @@
 //! Keeps the inventory of the drives in the state directory, and in step with the other nodes.
 
-use crate::host::Host;
-use crate::node::Node;
+use crate::base::host::Host;
+use crate::disks::DiskTopic;
 use cluster::NodeId;
 use reports::drives::DiskDevices;
 use reports::inventory::Inventory;
@@ -15,7 +15,7 @@ pub(crate) fn load(host: &dyn Host) -> Inventory {
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-impl Node {
+impl DiskTopic {
     /// Records the devices of one of this node's disks.
     pub fn set_devices(&self, uuid: &[u8; 16], devices: DiskDevices) {
         self.inventory.lock().set(uuid, devices);
@@ -27,8 +27,8 @@ impl Node {
     }
 
     pub(crate) fn hear_of_devices(&self, from: NodeId, told: &Inventory) {
-        if from != self.cluster.local() && !told.is_empty() {
-            let config = self.config();
+        if from != self.base.cluster.local() && !told.is_empty() {
+            let config = self.base.config();
             self.inventory.lock().merge(from, told, &config);
         }
     }
@@ -36,15 +36,15 @@ impl Node {
     /// Writes the inventory if it differs from `saved`.
     pub async fn save_inventory(&self, saved: &mut Inventory) {
         // Outside the majority, the configuration may lack the newest disks.
-        if self.is_in_majority() {
-            let config = self.config();
+        if self.base.is_in_majority() {
+            let config = self.base.config();
             self.inventory.lock().forget_removed(&config);
         }
 
         let inventory = self.inventory.lock().clone();
         if inventory != *saved {
             let json = serde_json::to_vec(&inventory).expect("JSON encodes an inventory");
-            self.host.save(FILE, json).await;
+            self.base.host.save(FILE, json).await;
             *saved = inventory;
         }
     }

@@ -5,9 +5,10 @@
 //!   of a node that stops afterwards therefore stay current.
 //! - A check ends within [`PROBE_TIME_MAX`], and waits for no node that is down.
 
-use crate::admin::find_node;
-use crate::node::Node;
-use crate::questions::ProbeReply;
+use crate::base::find_node;
+use crate::base::questions::ProbeReply;
+use crate::base::waits::until;
+use crate::disks::DiskTopic;
 use cluster::config::{Drainee, MemberState};
 use cluster::{Config, DiskId, NodeId, VecMap, VecSet};
 use failure::Outcome;
@@ -55,21 +56,21 @@ fn has_dropped_out(config: &Config, disk: DiskId) -> bool {
     config.disks.get(&disk).is_some_and(|disk| disk.is_out())
 }
 
-impl Node {
+impl DiskTopic {
     /// Tests the data disks and the system disks of the running nodes, and describes each one that
     /// has not proved to work.
     pub async fn probe_disks(self: &Arc<Self>, scope: &ProbeScope) -> Outcome<Vec<Problem>> {
         let (of_data, of_saves) =
-            tokio::join!(biased; self.probe_data_disks(scope), self.probe_saves(scope));
+            tokio::join!(biased; self.probe_data_disks(scope), self.health.probe_saves(scope));
         Ok([of_data?, of_saves].concat())
     }
 
     async fn probe_data_disks(self: &Arc<Self>, scope: &ProbeScope) -> Outcome<Vec<Problem>> {
-        let config = self.config();
+        let config = self.base.config();
         let without = |absent| relied_on_without(&config, absent);
         let disks = match scope {
             ProbeScope::All => config.disks.keys().copied().collect(),
-            ProbeScope::Stop => without(Drainee::Node(self.cluster.local())),
+            ProbeScope::Stop => without(Drainee::Node(self.base.cluster.local())),
             ProbeScope::Drain(DrainTarget::Disk(disk)) => without(Drainee::Disk(DiskId(*disk))),
             ProbeScope::Drain(DrainTarget::Node(name)) => {
                 without(Drainee::Node(find_node(&config, name)?.0))
@@ -95,7 +96,7 @@ impl Node {
         doubts.sort_by_key(|(disk, _)| *disk);
         if *scope != ProbeScope::All {
             // The other nodes may be stopping too, which says nothing about their disks.
-            doubts.retain(|(disk, _)| self.reaches(config.disks[disk].node));
+            doubts.retain(|(disk, _)| self.base.reaches(config.disks[disk].node));
         }
 
         let inventory = self.inventory.lock();
@@ -108,7 +109,9 @@ impl Node {
         let doubts = self.probe_disks(&ProbeScope::Stop).await;
         for doubt in doubts.unwrap_or_default() {
             let is_bad = doubt.level != Severity::Ok;
-            self.events.add(Kind::Daemon, is_bad, doubt.what.clone());
+            self.base
+                .events
+                .add(Kind::Daemon, is_bad, doubt.what.clone());
         }
     }
 
@@ -121,6 +124,7 @@ impl Node {
             // A failed disk stays in the list until this node's configuration knows of the failure.
             loop {
                 let mut replies = self
+                    .base
                     .ask_within::<ProbeReply>(&[node], disks.clone(), PROBE_TIME_MAX)
                     .await;
                 let reply = replies.remove(&node).unwrap_or_default();
@@ -133,7 +137,7 @@ impl Node {
         };
         let doubt = tokio::select! {
             biased;
-            () = until(|| !self.reaches(node)) => Doubt::Unanswered,
+            () = until(|| !self.base.reaches(node)) => Doubt::Unanswered,
             doubt = timeout(PROBE_TIME_MAX, check) => doubt.unwrap_or(Doubt::Unanswered),
         };
 
@@ -150,12 +154,9 @@ impl Node {
         disks.into_iter().map(judge).collect()
     }
 
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        self.is_in_majority() && self.config().up().contains(&node)
-    }
-
     fn is_out(&self, disk: DiskId) -> bool {
-        self.config()
+        self.base
+            .config()
             .disks
             .get(&disk)
             .is_none_or(|disk| disk.is_out())
@@ -164,12 +165,12 @@ impl Node {
     /// Reads those of these disks that this node has, all at once.
     pub(crate) async fn answer_probe(self: Arc<Self>, disks: Vec<DiskId>) -> ProbeReply {
         if disks.is_empty() {
-            return self.answer_trial().await;
+            return self.health.answer_trial().await;
         }
 
         let mut probes = JoinSet::new();
-        for (id, disk) in &self.config().disks {
-            if disk.node == self.cluster.local() && disks.contains(id) {
+        for (id, disk) in &self.base.config().disks {
+            if disk.node == self.base.cluster.local() && disks.contains(id) {
                 probes.spawn(self.clone().if_working(*id));
             }
         }
@@ -181,17 +182,11 @@ impl Node {
     }
 
     async fn if_working(self: Arc<Self>, disk: DiskId) -> Option<DiskId> {
-        let works = self.mirror.probe_fully(disk);
+        let works = self.base.mirror.probe_fully(disk);
         tokio::select! {
             biased;
             () = until(|| self.is_out(disk)) => None,
             works = timeout(ANSWER_TIME_MAX, works) => works.ok()?.then_some(disk),
         }
-    }
-}
-
-pub(crate) async fn until(holds: impl Fn() -> bool) {
-    while !holds() {
-        sleep(POLL).await;
     }
 }

@@ -1,9 +1,10 @@
 //! `pulsar snapshot create`, `list`, `delete`, `hold`, `release`, `ack` and `schedule`.
 
-use super::restores;
-use super::scopes::sort_paths;
-use crate::node::{Answers, Node, find_fs, tell};
+use crate::base::{Answers, find_fs, tell};
 use crate::planted::{self, Bug};
+use crate::snapshots::replication::roles::next_run;
+use crate::snapshots::scopes::sort_paths;
+use crate::snapshots::{SnapshotTopic, restores};
 use cluster::config::{
     Config, Expiry, Level, Life, Origin, RetentionCommand, Schedule, ScheduleEdit, ScopedSchedule,
     Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Title, Work,
@@ -87,7 +88,7 @@ fn keeps(schedule: Schedule, at: Option<&TimeOfDay>) -> String {
     )
 }
 
-impl Node {
+impl SnapshotTopic {
     /// Carries out an order for the snapshots of a file system.
     pub async fn order_snapshots(
         self: &Arc<Self>,
@@ -153,7 +154,7 @@ impl Node {
                 self.release_named(fs, &names, tag).await.map(Answer::done)
             }
             SnapshotOrder::Acknowledge(names) => {
-                let config = self.config();
+                let config = self.base.config();
                 let id = find_fs(&config, fs)?;
                 let sources = find(fs, config.snapshots_of(id), &names)?;
                 self.acknowledge_restores(fs, id, &sources)
@@ -172,8 +173,9 @@ impl Node {
         or_whole: bool,
         answers: &Answers,
     ) -> Outcome<Answer> {
-        let now_s = self.checked_date_s().await;
-        let name = name.unwrap_or_else(|| schedule::name_for(paths, now_s, self.host.random()));
+        let now_s = self.base.checked_date_s().await;
+        let name =
+            name.unwrap_or_else(|| schedule::name_for(paths, now_s, self.base.host.random()));
         let mut scope = None;
         if !paths.is_empty() {
             // A bad name must not wait for the search of a large directory.
@@ -181,7 +183,7 @@ impl Node {
                 name: name.clone(),
                 ..Title::default()
             };
-            let config = self.config();
+            let config = self.base.config();
             let admitted = config.admit_snapshot(find_fs(&config, fs)?, &title, None);
             admitted.map_err(Failure::new)?;
 
@@ -212,8 +214,8 @@ impl Node {
         with_space: bool,
         answers: &Answers,
     ) -> Outcome<SnapshotList> {
-        let (id, fs) = self.filesystem_until_revert(name).await?;
-        let config = self.config();
+        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let config = self.base.config();
         let all = config.snapshots_of(id);
         let retention = config.retention_of(id);
         let user =
@@ -239,7 +241,7 @@ impl Node {
             held.as_ref()
                 .map(|held| held.freed_by(&numbers, all) * BLOCK)
         };
-        let now_s = self.checked_date_s().await;
+        let now_s = self.base.checked_date_s().await;
         let status = |snapshot: &Snapshot| SnapshotStatus {
             name: snapshot.title.name.clone(),
             uuid: hex(&snapshot.title.uuid),
@@ -254,7 +256,7 @@ impl Node {
             is_scheduled: snapshot.title.origin == Origin::Schedule,
             expires: self.with_expiries(&config, id, |expiries| expiries.date_s(snapshot)),
             is_common: config.end_of(id, snapshot) == Some(Expiry::AfterNext),
-            next_run: crate::roles::next_run(&config, id, snapshot),
+            next_run: next_run(&config, id, snapshot),
             has_reverted: config.last_revert(id).has_changed(snapshot.number),
             paths: snapshot.scope.paths(),
             left_out: snapshot.scope.left_out.clone(),
@@ -290,8 +292,8 @@ impl Node {
         dry_run: bool,
         answers: &Answers,
     ) -> Outcome<String> {
-        let (id, fs) = self.filesystem_until_revert(name).await?;
-        let numbers = find(name, self.config().snapshots_of(id), names)?;
+        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let numbers = find(name, self.base.config().snapshots_of(id), names)?;
         if planted::is(Bug::DeletionIgnoresRestores) {
             let deletion = SnapshotCommand::Delete(numbers);
             return self
@@ -302,7 +304,7 @@ impl Node {
         self.require_no_restore(id, &numbers).await?;
 
         // Another command may have deleted one of them meanwhile.
-        let config = self.config();
+        let config = self.base.config();
         let all = config.snapshots_of(id);
         let numbers = find(name, all, names)?;
         let chosen = Vec::from_iter(
@@ -370,22 +372,22 @@ impl Node {
     }
 
     async fn hold_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
-        let (id, _) = self.filesystem(name).await?;
-        let config = self.config();
+        let (id, _) = self.mounts.filesystem(name).await?;
+        let config = self.base.config();
         let numbers = find(name, config.snapshots_of(id), names)?;
         let text = format!(
             "holding {} under the tag {tag}",
             names_of(config.snapshots_of(id), &numbers)
         );
-        self.until_member().await?;
+        self.base.until_member().await?;
         self.change_retention(id, RetentionCommand::Hold(numbers, tag))
             .await
             .map(|()| text)
     }
 
     async fn release_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
-        let (id, _) = self.filesystem(name).await?;
-        let config = self.config();
+        let (id, _) = self.mounts.filesystem(name).await?;
+        let config = self.base.config();
         let all = config.snapshots_of(id);
         let mut numbers = find(name, all, names)?;
         numbers.retain(|number| {
@@ -409,7 +411,7 @@ impl Node {
             self.with_expiries(&config, id, |expiries| expiries.left_s(own)) == Some(0)
         };
         let text = format!("released {}", names_of(all, &numbers));
-        let after = self.config();
+        let after = self.base.config();
 
         numbers.retain(|snapshot_point| {
             surplus.contains(snapshot_point)
@@ -427,8 +429,9 @@ impl Node {
     }
 
     async fn pause_schedule(&self, name: &str) -> Outcome<String> {
-        let (id, _) = self.filesystem(name).await?;
+        let (id, _) = self.mounts.filesystem(name).await?;
         if self
+            .base
             .config()
             .snapshots_of(id)
             .as_replica
@@ -437,12 +440,12 @@ impl Node {
             // A later schedule would inherit the numbers of a paused one.
             self.change_snapshots(id, SnapshotCommand::Schedule(None))
                 .await?;
-        } else if self.config().snapshots_of(id).schedule.is_some() {
-            self.until_member().await?;
+        } else if self.base.config().snapshots_of(id).schedule.is_some() {
+            self.base.until_member().await?;
             self.change_retention(id, RetentionCommand::Pause).await?;
         }
 
-        Ok(match self.config().retention_of(id).paused {
+        Ok(match self.base.config().retention_of(id).paused {
             Some(_) => format!(
                 "the schedule of {name} is paused: it takes and deletes no snapshots until --on"
             ),
@@ -479,7 +482,7 @@ impl Node {
         mut command: RetentionCommand,
         edit: Option<ScheduleEdit>,
     ) -> Outcome<()> {
-        let config = self.config();
+        let config = self.base.config();
         match edit {
             Some(edit) if config.level >= Level::GUARDS => {
                 command = RetentionCommand::EditSchedule(Box::new(edit));
@@ -501,13 +504,13 @@ impl Node {
         at: Option<TimeOfDay>,
         edit: Option<ScheduleEdit>,
     ) -> Outcome<String> {
-        let (id, _) = self.filesystem(name).await?;
-        require_numbers(&self.config(), id, &[], schedule)?;
-        self.until_member().await?;
+        let (id, _) = self.mounts.filesystem(name).await?;
+        require_numbers(&self.base.config(), id, &[], schedule)?;
+        self.base.until_member().await?;
         self.store_schedule(id, RetentionCommand::Schedule(schedule, at), edit)
             .await?;
 
-        let at = self.config().retention_of(id).at.clone();
+        let at = self.base.config().retention_of(id).at.clone();
         let text = format!("{name} {}", keeps(schedule, at.as_ref()));
         Ok(self.begin_schedule(id, name, &[], text).await)
     }
@@ -523,7 +526,7 @@ impl Node {
         text: String,
     ) -> String {
         let followed = self.follow_schedule(name, paths).await;
-        let has_none = schedule::taken(self.config().snapshots_of(id), paths).is_empty();
+        let has_none = schedule::taken(self.base.config().snapshots_of(id), paths).is_empty();
         match followed {
             Err(why) if has_none => format!("{text}, but has none yet: {why}"),
             _ => text,
@@ -537,7 +540,7 @@ impl Node {
         edit: Option<ScheduleEdit>,
         answers: &Answers,
     ) -> Outcome<String> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.mounts.filesystem(name).await?;
         new.paths = normal_paths(&new.paths);
         new.at = new.at.filter(|at| *at != TimeOfDay::default());
         if new.paths.is_empty() {
@@ -546,7 +549,7 @@ impl Node {
 
         let subject = format!("the schedule of {name} for {}", new.paths.join(", "));
         let command = RetentionCommand::SetScopedSchedule(new.clone());
-        self.until_member().await?;
+        self.base.until_member().await?;
         if new.is_paused {
             self.store_schedule(id, command, edit).await?;
             return Ok(format!(
@@ -554,9 +557,9 @@ impl Node {
             ));
         }
 
-        require_numbers(&self.config(), id, &new.paths, new.schedule)?;
+        require_numbers(&self.base.config(), id, &new.paths, new.schedule)?;
         // A new schedule needs all its directories, and an existing one at least one of them.
-        let config = self.config();
+        let config = self.base.config();
         let mut needed = Vec::new();
         if config
             .snapshots_of(id)
@@ -575,16 +578,17 @@ impl Node {
         drop(scope);
 
         let text = format!("{subject} {}", keeps(new.schedule, new.at.as_ref()));
-        if self.config().snapshots_of(id).sites.is_read_only() {
+        if self.base.config().snapshots_of(id).sites.is_read_only() {
             return Ok(format!("{text}, but takes none while {name} is a replica"));
         }
         Ok(self.begin_schedule(id, name, &new.paths, text).await)
     }
 
     async fn remove_schedule(&self, name: &str, paths: Vec<String>) -> Outcome<String> {
-        let (id, _) = self.filesystem(name).await?;
+        let (id, _) = self.mounts.filesystem(name).await?;
         let list = paths.join(", ");
         if self
+            .base
             .config()
             .snapshots_of(id)
             .scoped_schedule(&paths)

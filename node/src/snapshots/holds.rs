@@ -5,14 +5,15 @@
 //!
 //! Excludes: the holds of a daemon that has ended (`upkeep::snapshots`).
 
-use super::expiry::LIFETIME_S;
-use crate::node::{NEWS_TIME_MAX, Node};
+use crate::base::NEWS_TIME_MAX;
+use crate::snapshots::SnapshotTopic;
 use cluster::config::{
     Command, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work,
 };
 use cluster::{FsId, VecSet};
 use failure::Outcome;
 use parking_lot::Mutex;
+use reports::rules::expiry::LIFETIME_S;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
@@ -60,7 +61,7 @@ fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet
         .collect()
 }
 
-impl Node {
+impl SnapshotTopic {
     /// Holds a snapshot, and returns when the cluster knows that. A cluster that takes no commands
     /// delays the work only briefly.
     pub async fn hold_snapshot(&self, fs: FsId, number: SnapshotPoint, work: Work) -> SnapshotHold {
@@ -95,7 +96,7 @@ impl Node {
     /// Makes the configuration show the guards of a file system.
     pub async fn record_holds(&self, fs: FsId) {
         let _lock = self.holds.recording.lock().await;
-        let view = self.cluster.view().borrow().clone();
+        let view = self.base.cluster.view().borrow().clone();
         let config = &view.config;
         let life = view.config.life_of(view.me);
         let is_held = |(own, number, _): &&(FsId, SnapshotPoint, Work)| {
@@ -120,6 +121,7 @@ impl Node {
         if !is_known && view.member {
             // The cluster refuses this only if the file system is gone.
             let _ = self
+                .base
                 .commit(Command::Pool(PoolCommand::Retention(
                     fs,
                     RetentionCommand::Work(life, held),
@@ -130,7 +132,7 @@ impl Node {
 
     /// Records the guards until the node stops.
     pub(crate) async fn follow_holds(self: Arc<Self>) {
-        let mut views = self.cluster.view();
+        let mut views = self.base.cluster.view();
         loop {
             let config = views.borrow_and_update().config.clone();
             for fs in config.snapshots.keys() {
@@ -152,7 +154,7 @@ impl Node {
         from: Option<&Snapshot>,
         to: &Snapshot,
     ) -> Outcome<()> {
-        let config = self.config();
+        let config = self.base.config();
         let mut numbers = superseded(config.snapshots_of(fs), from, to);
         numbers.retain(|number| config.retention_of(fs).expiries.contains_key(number));
         if numbers.is_empty() {
@@ -160,7 +162,7 @@ impl Node {
         }
         self.change_retention(
             fs,
-            RetentionCommand::Expire(numbers, self.date_s().saturating_add(LIFETIME_S)),
+            RetentionCommand::Expire(numbers, self.base.date_s().saturating_add(LIFETIME_S)),
         )
         .await
     }

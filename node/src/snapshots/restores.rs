@@ -5,12 +5,11 @@
 //!
 //! Excludes: the work of a restore (`daemon::transfer::restore`).
 
-mod tagged;
+pub(super) mod tagged;
 
-pub(super) use tagged::is_tag_of_restore;
-
-use crate::node::{NEWS_TIME_MAX, Node};
+use crate::base::NEWS_TIME_MAX;
 use crate::planted::{self, Bug};
+use crate::snapshots::SnapshotTopic;
 use cluster::config::{
     Config, Level, RestoreCommand, RestoreEnd, RestoreId, RestoreRecord, RetentionCommand,
     SnapshotPoint,
@@ -23,6 +22,7 @@ use reports::status::node_name;
 use std::sync::Arc;
 use std::time::Duration;
 use tagged::Tagged;
+pub(super) use tagged::is_tag_of_restore;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a restore waits for one that overlaps. After Ctrl-C, that one still finishes its file.
@@ -36,7 +36,7 @@ const END_TIME_MAX: Duration = Duration::from_secs(30);
 /// daemon has ended.
 #[must_use = "the restore must report its end"]
 pub struct RestoreGuard {
-    node: Arc<Node>,
+    topic: Arc<SnapshotTopic>,
     fs: FsId,
     record: RestoreRecord,
     // Window rc.4: its log has no records, so these tags stand in for one.
@@ -60,10 +60,10 @@ impl RestoreGuard {
     /// If that is gone, or this node was declared dead meanwhile.
     pub async fn keep_saved(&mut self, saved: SnapshotPoint) -> Outcome<()> {
         if let Some(tagged) = &mut self.tagged {
-            return tagged.keep_saved(&self.node, saved).await;
+            return tagged.keep_saved(&self.topic, saved).await;
         }
         let command = RestoreCommand::Saved(self.record.id, saved);
-        self.node.change_restores(self.fs, command).await
+        self.topic.change_restores(self.fs, command).await
     }
 
     /// Records the paths that the command has yet to restore, as if their restores had stopped.
@@ -78,13 +78,13 @@ impl RestoreGuard {
 
         for path in paths {
             let record = RestoreRecord {
-                id: RestoreId(self.node.host.random()),
+                id: RestoreId(self.topic.base.host.random()),
                 path: path.clone(),
                 has_stopped: true,
                 ..self.record.clone()
             };
             let command = RestoreCommand::Begin(record);
-            self.node.change_restores(self.fs, command).await?;
+            self.topic.change_restores(self.fs, command).await?;
         }
         Ok(())
     }
@@ -93,14 +93,14 @@ impl RestoreGuard {
     /// declared dead.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        !self.node.config().has_ended(self.record.life)
+        !self.topic.base.config().has_ended(self.record.life)
     }
 
     /// Reports the end of the restore. Without a majority, the report follows later.
     pub async fn end(self) {
-        let node = self.node.clone();
+        let topic = self.topic.clone();
         let (reported, report) = tokio::sync::oneshot::channel();
-        node.spawn(async move {
+        topic.base.spawn(async move {
             if let Err(error) = self.report_end().await {
                 tracing::warn!("cannot record the end of a restore: {error}");
             }
@@ -111,13 +111,13 @@ impl RestoreGuard {
 
     async fn report_end(self) -> Outcome<()> {
         if self.outcome == RestoreEnd::Finished {
-            tagged::release_path(&self.node, self.fs, &self.record.path).await?;
+            tagged::release_path(&self.topic, self.fs, &self.record.path).await?;
         }
         if let Some(tagged) = self.tagged {
-            return tagged.end(&self.node, self.outcome).await;
+            return tagged.end(&self.topic, self.outcome).await;
         }
         let command = RestoreCommand::End(self.record.id, self.outcome);
-        self.node.change_restores(self.fs, command).await
+        self.topic.change_restores(self.fs, command).await
     }
 }
 
@@ -142,7 +142,7 @@ pub(super) fn holders_of(config: &Config, fs: FsId, number: SnapshotPoint) -> Ve
     holders
 }
 
-impl Node {
+impl SnapshotTopic {
     async fn change_restores(&self, fs: FsId, command: RestoreCommand) -> Outcome<()> {
         self.change_retention(fs, RetentionCommand::Restore(command))
             .await
@@ -160,8 +160,8 @@ impl Node {
         progress: Progress<'_>,
     ) -> Outcome<RestoreGuard> {
         let mut record = RestoreRecord {
-            id: RestoreId(self.host.random()),
-            life: self.config().life_of(self.cluster.local()),
+            id: RestoreId(self.base.host.random()),
+            life: self.base.config().life_of(self.base.cluster.local()),
             source,
             path,
             saved: VecSet::new(),
@@ -183,12 +183,12 @@ impl Node {
             }
             progress("waiting for another restore", 0, 0);
             // Two that have given way to each other must not meet again.
-            let [jitter, ..] = self.host.random();
+            let [jitter, ..] = self.base.host.random();
             sleep(PAUSE + Duration::from_millis(jitter.into())).await;
         };
 
         Ok(RestoreGuard {
-            node: self.clone(),
+            topic: self.clone(),
             fs,
             record,
             tagged,
@@ -197,7 +197,7 @@ impl Node {
     }
 
     async fn enter_restore(&self, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
-        let config = self.config();
+        let config = self.base.config();
         if let Some(rival) = config.rival_of(fs, record) {
             return Ok(Entry::Blocked(rival));
         }
@@ -208,7 +208,7 @@ impl Node {
         let command = RestoreCommand::Begin(record.clone());
         match self.change_restores(fs, command).await {
             Ok(()) => Ok(Entry::Recorded),
-            Err(why) => match self.config().rival_of(fs, record) {
+            Err(why) => match self.base.config().rival_of(fs, record) {
                 Some(rival) => Ok(Entry::Blocked(rival)),
                 None => Err(why),
             },
@@ -222,10 +222,10 @@ impl Node {
         fs: FsId,
         numbers: &VecSet<SnapshotPoint>,
     ) -> Outcome<()> {
-        let mut views = self.cluster.view();
+        let mut views = self.base.cluster.view();
         let is_free = views.wait_for(|view| view.config.admit_deletion(fs, numbers).is_ok());
         let _ = timeout(NEWS_TIME_MAX, is_free).await;
-        let admitted = self.config().admit_deletion(fs, numbers);
+        let admitted = self.base.config().admit_deletion(fs, numbers);
         admitted.map_err(Failure::new)
     }
 
@@ -236,7 +236,7 @@ impl Node {
         fs: FsId,
         sources: &VecSet<SnapshotPoint>,
     ) -> Outcome<String> {
-        let config = self.config();
+        let config = self.base.config();
         let mut ids = VecSet::new();
         let mut parts = Vec::new();
         for restore in &config.retention_of(fs).restores {

@@ -6,9 +6,10 @@
 //!
 //! Excludes: the snapshot point (`snapshots`), and the scope itself (`fs::snapshot`).
 
-use super::{HOLD_MAX, Wanted};
-use crate::node::{Node, in_full};
-use crate::quotas::begin_projects;
+use crate::base::in_full;
+use crate::base::task_locks::begin_projects;
+use crate::snapshots::SnapshotTopic;
+use crate::snapshots::points::{HOLD_MAX, Wanted};
 use cluster::FsId;
 use cluster::config::{
     Expiry, Life, Origin, SCOPE_PATHS_MAX, ScopePart, Snapshot, SnapshotScope, Title,
@@ -66,7 +67,7 @@ impl PreparedScope {
 /// A search for strays, with the hidden snapshot that it reads. While that snapshot exists, the
 /// operations mark all new strays. It ends with this value.
 struct StraySearch {
-    node: Arc<Node>,
+    topic: Arc<SnapshotTopic>,
     id: FsId,
     fs: Arc<FileSystem>,
     snapshot: Snapshot,
@@ -103,11 +104,11 @@ impl StraySearch {
 
 impl Drop for StraySearch {
     fn drop(&mut self) {
-        let node = self.node.clone();
+        let topic = self.topic.clone();
         let id = self.id;
         let numbers = [self.snapshot.number].into();
-        self.node.spawn(async move {
-            if let Err(error) = node.delete_snapshots(id, numbers).await {
+        self.topic.base.spawn(async move {
+            if let Err(error) = topic.delete_snapshots(id, numbers).await {
                 tracing::warn!("cannot delete the hidden snapshot of a search: {error}");
             }
         });
@@ -199,7 +200,7 @@ pub(crate) async fn sort_paths(
     Ok(sorted)
 }
 
-impl Node {
+impl SnapshotTopic {
     /// Finds the scope of some directories, and prepares them for a snapshot. The paths must be
     /// [normal](reports::rules::scope_paths::normal_paths). The inner error says why only a whole snapshot can cover them.
     ///
@@ -216,7 +217,7 @@ impl Node {
             .await
     }
 
-    /// Like [`Node::prepare_scope`], for a hidden snapshot of which only the paths in `within` will
+    /// Like [`SnapshotTopic::prepare_scope`], for a hidden snapshot of which only the paths in `within` will
     /// be read. So one file does not cost a search of its whole directory.
     ///
     /// # Errors
@@ -257,15 +258,15 @@ impl Node {
         }
     }
 
-    /// Like [`Node::prepare_scope`], but without the search for strays.
+    /// Like [`SnapshotTopic::prepare_scope`], but without the search for strays.
     pub(super) async fn find_scope(
         &self,
         name: &str,
         paths: &[String],
         progress: Progress<'_>,
     ) -> Outcome<Outcome<PreparedScope>> {
-        let (id, fs) = self.filesystem_until_revert(name).await?;
-        if let Err(outside) = self.until_member().await {
+        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
+        if let Err(outside) = self.base.until_member().await {
             return Ok(Err(outside));
         }
         if paths.len() > SCOPE_PATHS_MAX {
@@ -318,16 +319,16 @@ impl Node {
             return Ok(None);
         }
 
-        let node = self.clone();
+        let topic = self.clone();
         in_full(async move {
             let id = unknown.id;
             let fs = unknown.fs.clone();
             let origin = Origin::Comparison(unknown.life);
-            let snapshot = node
+            let snapshot = topic
                 .take_scoped(unknown, String::new(), origin, None)
                 .await?;
             Ok(Some(StraySearch {
-                node,
+                topic,
                 id,
                 fs,
                 snapshot,
@@ -336,7 +337,7 @@ impl Node {
         .await
     }
 
-    /// Like [`Node::take_snapshot`], for a snapshot with a scope.
+    /// Like [`SnapshotTopic::take_snapshot`], for a snapshot with a scope.
     ///
     /// # Errors
     /// If the name is bad or taken, a directory has moved, or the cluster cannot flush.
@@ -351,7 +352,7 @@ impl Node {
         let wanted = Wanted {
             title: Title {
                 name,
-                uuid: self.host.random(),
+                uuid: self.base.host.random(),
                 taken: 0,
                 origin,
             },
@@ -369,7 +370,7 @@ impl Node {
         fs: &FileSystem,
         dir: fs::Ino,
     ) -> Outcome<()> {
-        let config = self.config();
+        let config = self.base.config();
         let all = config.snapshots_of(id);
         let name = config.filesystems.get(&id).map_or("", |info| &info.name);
         let needs_it = |own: &&Snapshot| own.scope.directories().any(|part| part.top() == dir.0);

@@ -3,6 +3,7 @@
 
 pub mod date;
 pub mod departures;
+pub mod expiry;
 pub mod limits;
 pub mod restore_tags;
 pub mod schedule;

@@ -14,7 +14,7 @@ use crate::world::lack::{Effect, Lack};
 use crate::world::{STANDBY_LABEL, World, early_standby};
 use cluster::NodeId;
 use failure::{Failure, Outcome};
-use node::admin::find_node;
+use node::find_node;
 use reports::status::node_name;
 use std::sync::Arc;
 
@@ -253,7 +253,7 @@ impl Services {
         };
 
         let labels = [(STANDBY_LABEL.to_owned(), value)];
-        self.node.label(name, &labels, answers).await?;
+        self.node.members.label(name, &labels, answers).await?;
         Ok(())
     }
 

@@ -125,7 +125,7 @@ impl Services {
     /// If the command is refused, or a service does not become ready.
     pub async fn carry_out(self: &Arc<Self>, order: Order, answers: &Answers) -> Outcome<Answer> {
         if !matches!(order, Order::TryConsent(_)) {
-            self.node.until_member().await?;
+            self.node.base.until_member().await?;
         }
         if let Order::Move(name, _)
         | Order::Stop(name)

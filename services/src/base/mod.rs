@@ -154,7 +154,7 @@ impl Services {
 
     fn listen(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
-        self.node.locks().0.on_lost(Box::new(move |objects| {
+        self.node.base.locks().0.on_lost(Box::new(move |objects| {
             let Some(this) = weak.upgrade() else {
                 return false;
             };
@@ -165,7 +165,7 @@ impl Services {
         }));
 
         let weak = Arc::downgrade(self);
-        self.node.notices().on_notice(Box::new(move |object| {
+        self.node.base.notices().on_notice(Box::new(move |object| {
             let this = weak.upgrade()?;
             Some(Box::pin(async move {
                 match object {
@@ -178,13 +178,15 @@ impl Services {
         }));
 
         let weak = Arc::downgrade(self);
-        self.node.answer_for_services(Arc::new(move |question| {
-            let this = weak.upgrade();
-            Box::pin(async move {
-                let this = this?;
-                this.answer(serde_json::from_value(question).ok()?).await
-            })
-        }));
+        self.node
+            .base
+            .answer_for_services(Arc::new(move |question| {
+                let this = weak.upgrade();
+                Box::pin(async move {
+                    let this = this?;
+                    this.answer(serde_json::from_value(question).ok()?).await
+                })
+            }));
     }
 
     pub(crate) fn strike_all(&self) {
@@ -248,7 +250,7 @@ impl Services {
 
     /// Lets all nodes read the state again.
     pub(crate) fn announce(&self) {
-        let notices = self.node.notices();
+        let notices = self.node.base.notices();
         self.node.spawn(async move { notices.tell(CHANGED).await });
         self.wake.notify_one();
     }

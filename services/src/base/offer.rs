@@ -29,7 +29,7 @@ impl Services {
 
     /// Returns when the offers of all nodes are up to date.
     pub(crate) async fn gather_offers(&self) {
-        let notices = self.node.notices();
+        let notices = self.node.base.notices();
         tokio::join!(notices.tell(OFFER), self.renew_offer());
     }
 
@@ -44,7 +44,7 @@ impl Services {
     pub(crate) async fn offer(&self) -> Outcome<bool> {
         let mut offered = self.offered.lock().await;
         let store = Store::open(&self.node).await?;
-        let (fs, _) = self.node.filesystem(store::FS_NAME).await?;
+        let (fs, _) = self.node.mounts.filesystem(store::FS_NAME).await?;
         let revert = self.node.config().last_revert(fs);
         let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
         let offer = Offer {
@@ -69,7 +69,7 @@ impl Services {
 
     /// Returns when all nodes guard the units of the newest catalog, and no others.
     pub(crate) async fn gather_guards(&self) {
-        let notices = self.node.notices();
+        let notices = self.node.base.notices();
         tokio::join!(notices.tell(GUARD), self.renew_guards());
     }
 

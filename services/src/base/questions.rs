@@ -42,6 +42,7 @@ impl Services {
     ) -> Option<T> {
         serde_json::from_value(
             self.node
+                .base
                 .ask_services(node, serde_json::to_value(question).ok()?)
                 .await?,
         )

@@ -14,7 +14,7 @@ use crate::store::{self, FS_NAME, JOURNALS_NAME, is_reserved};
 use crate::world::World;
 use cluster::{Config, Epoch, FsId};
 use failure::{Failure, Outcome, bail};
-use node::admin::Space;
+use node::Space;
 use reports::answer::FsSetting;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -140,6 +140,7 @@ impl Services {
         let possible = copies.min(copies_max(&config));
         let made = self
             .node
+            .space
             .mkfs(
                 name,
                 possible,
@@ -166,7 +167,7 @@ impl Services {
         let advice = "It needs 64 MiB on each of its disks. A reserved file system gives space \
                       back after 'pulsar fs set NAME reserve=none' and 'pulsar fs trim NAME'";
         // Another node may create it at the same time.
-        Box::pin(self.node.filesystem(name))
+        Box::pin(self.node.mounts.filesystem(name))
             .await
             .map(|(id, _)| id)
             .map_err(|error| {
@@ -200,7 +201,7 @@ impl Services {
             return Ok(());
         }
 
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let purpose = "stores, troupes and checkpoints";
         let fs = Box::pin(self.create(JOURNALS_NAME, None, purpose, answers)).await?;
         let config = self.node.config();
@@ -227,7 +228,7 @@ impl Services {
 
         self.node.spawn(async move {
             let (answers, _) = mpsc::channel(1);
-            if let Err(error) = Box::pin(node.fs_set(name, setting, false, &answers)).await {
+            if let Err(error) = Box::pin(node.space.fs_set(name, setting, false, &answers)).await {
                 tracing::warn!(
                     "file system {name} stays less safe than the others for now: {error}"
                 );

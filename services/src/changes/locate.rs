@@ -13,7 +13,7 @@ use crate::store::is_reserved;
 use crate::world::World;
 use core::net::SocketAddr;
 use failure::{Failure, Outcome};
-use node::admin::find_node;
+use node::find_node;
 use reports::status::{MountInfo, node_name};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -76,7 +76,7 @@ impl Services {
         entries: Vec<Entry>,
     ) -> Outcome<Located> {
         let world = self.look().await?;
-        let mounts = self.node.mounts_everywhere().await;
+        let mounts = self.node.mounts.mounts_everywhere().await;
         let mut located = Vec::new();
         let mut more_homes = BTreeMap::new();
         for mut entry in entries {
@@ -301,6 +301,7 @@ impl Services {
         })?;
         let (id, fs) = self
             .node
+            .mounts
             .filesystem(&mount.fs)
             .await
             .map_err(|error| error.message)?;

@@ -182,7 +182,7 @@ async fn serve(
     let files = Files::open(&store, &key).await?;
     let mut reader = files.read().await?;
     let (newest, complete) = survey(&mut reader, &config).await?;
-    let seed = node.wall_clock() ^ (u64::from(checkpointer.term.0) << 32);
+    let seed = node.base.wall_clock() ^ (u64::from(checkpointer.term.0) << 32);
     let mut journal = reader.into_journal(&is_held, seed).await?;
 
     if must_begin {
@@ -399,7 +399,7 @@ fn note_restore(checkpointer: &Checkpointer, stage: Stage) {
 }
 
 fn note_commit(checkpointer: &Checkpointer, commit: Commit) {
-    let now = checkpointer.services.node.date_s();
+    let now = checkpointer.services.node.base.date_s();
     checkpointer.report(|inside| {
         inside.trouble = None;
         inside.libraries = Some(commit.libraries);

@@ -68,7 +68,7 @@ impl Owners for Gateway<'_> {
     }
 
     fn wall(&self) -> i64 {
-        (self.services.node.wall_clock() / 1_000_000).cast_signed()
+        (self.services.node.base.wall_clock() / 1_000_000).cast_signed()
     }
 
     async fn call(&self, partition: u16, request: Request) -> Option<Vec<Reply>> {

@@ -565,7 +565,7 @@ impl ResourceGroup<'_> {
             return None;
         }
 
-        orders.stalled = world.stalled(self.name, &node.held_up());
+        orders.stalled = world.stalled(self.name, &node.health.held_up());
         if !store::is_within_reach(&node.config()) {
             // No other node could take the resource group.
             orders.stays_from = Some(0);

@@ -14,7 +14,7 @@ use crate::reason::{ExplainedState, Reason};
 use crate::world::lack::Lack;
 use cluster::NodeId;
 use failure::{Failure, Outcome};
-use node::admin::find_node;
+use node::find_node;
 use reports::status::node_name;
 use std::sync::Arc;
 use tokio::time::Instant;

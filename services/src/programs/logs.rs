@@ -7,7 +7,7 @@ use crate::catalog::find::find;
 use crate::machine::Part;
 use crate::name::Name;
 use failure::{Failure, Outcome};
-use node::admin::find_node;
+use node::find_node;
 use reports::answer::Answer;
 use reports::status::node_name;
 use std::collections::BTreeMap;

@@ -189,9 +189,9 @@ pub(super) async fn administer(node: Arc<Node>, bay: Arc<Bay>, is_alive: Arc<Ato
         for device in bay.all() {
             is_done &= offer(&node, &device, &is_alive).await.is_ok();
         }
-        for (disk, _) in node.disk_capacities().await {
+        for (disk, _) in node.disks.disk_capacities().await {
             // After a refusal, the next view brings another try.
-            let _ = node.grow_disk(disk).await;
+            let _ = node.disks.grow_disk(disk).await;
         }
         tokio::select! {
             biased;
@@ -208,7 +208,7 @@ async fn offer(
     is_alive: &Arc<AtomicBool>,
 ) -> Result<(), String> {
     let config = node.config();
-    let is_open = node.has_disk(&device.uuid);
+    let is_open = node.disks.has_disk(&device.uuid);
     let foreign = device
         .id(&config)
         .filter(|id| config.node_of(*id) != Some(node.cluster().local()));
@@ -224,13 +224,15 @@ async fn offer(
     };
     if let Some(id) = foreign {
         let (unheard, _) = tokio::sync::mpsc::channel(1);
-        node.adopt(id, device.uuid, &unheard)
+        node.disks
+            .adopt(id, device.uuid, &unheard)
             .await
             .map_err(|e| e.message)?;
     }
 
     match opened {
         Some(opened) => node
+            .disks
             .add_device(opened)
             .await
             .map(drop)

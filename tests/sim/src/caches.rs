@@ -52,7 +52,7 @@ async fn read_with_and_without_memory(world: &World) -> fs::Result<()> {
         total_bytes: 20 * DATABASE_BYTES,
         available_bytes: 12 * DATABASE_BYTES,
     };
-    node.fit_caches(idle).await;
+    node.mounts.fit_caches(idle).await;
     let read = third_pass(world, file).await?;
     assert!(read <= DATABASE_BYTES / 10, "{read}");
 
@@ -60,7 +60,7 @@ async fn read_with_and_without_memory(world: &World) -> fs::Result<()> {
         available_bytes: DATABASE_BYTES / 2,
         ..idle
     };
-    assert!(node.fit_caches(short).await);
+    assert!(node.mounts.fit_caches(short).await);
     let cached: usize = node.sld().cache_sizes().iter().sum();
     assert!(cached <= node.sld().usual_cache_limit(), "{cached}");
     let read = third_pass(world, file).await?;
@@ -93,7 +93,12 @@ async fn write_with_and_without_memory(world: &World) -> fs::Result<()> {
         total_bytes: 400 * MIB,
         available_bytes: 0,
     };
-    world.node(0).expect("a node").fit_caches(short).await;
+    world
+        .node(0)
+        .expect("a node")
+        .mounts
+        .fit_caches(short)
+        .await;
     let peak = dirty_peak(&fs, "short").await?;
     assert!(peak <= 18 * MIB, "{peak}");
     Ok(())

@@ -400,7 +400,8 @@ impl Run<'_> {
             }
             self.world.cover("loss reported");
             let node = self.node(0)?;
-            let acknowledged = within("an acknowledgement", node.acknowledge_losses()).await?;
+            let acknowledged =
+                within("an acknowledgement", node.damage.acknowledge_losses()).await?;
             acknowledged.map_err(|failure| failure.message)?;
         }
         for reader in std::mem::take(&mut self.readers).into_values().flatten() {

@@ -498,6 +498,7 @@ impl Holder {
         world
             .node(node)
             .ok_or("the node is down")?
+            .base
             .locks()
             .0
             .on_lost(Box::new(tell));
@@ -516,7 +517,7 @@ impl Holder {
         kind: LockKind,
         range: LockRange,
     ) -> Result<bool, String> {
-        let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
+        let (locks, _) = world.node(node).ok_or("the node is down")?.base.locks();
         let answer = within(
             "a lock",
             locks.lock(
@@ -534,7 +535,7 @@ impl Holder {
     }
 
     async fn unlock(&self, world: &World, node: usize) -> Result<(), String> {
-        let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
+        let (locks, _) = world.node(node).ok_or("the node is down")?.base.locks();
         within("an unlock", locks.unlock(self.target, 1, LockRange::ALL))
             .await?
             .map_err(|e| e.to_string())
@@ -547,7 +548,7 @@ impl Holder {
         kind: LockKind,
         range: LockRange,
     ) -> Result<bool, String> {
-        let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
+        let (locks, _) = world.node(node).ok_or("the node is down")?.base.locks();
         let answer = within("a query", locks.query(self.target, 1, range, kind)).await?;
         Ok(answer.map_err(|e| e.to_string())? == LockAnswer::Free)
     }

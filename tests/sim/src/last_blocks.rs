@@ -70,7 +70,9 @@ fn mapped_pages_get_blocks_beside_unsynced_writes() {
         written.expect("a write");
 
         let node = world.node(0).expect("a node");
-        let taken = node.take_snapshot(FS_NAME, "monday".to_owned(), Origin::Manual, None, None);
+        let taken =
+            node.snapshots
+                .take_snapshot(FS_NAME, "monday".to_owned(), Origin::Manual, None, None);
         taken.await.expect("a snapshot");
 
         world

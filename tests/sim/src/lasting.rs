@@ -508,6 +508,7 @@ mod tests {
             world
                 .node(0)
                 .unwrap()
+                .space
                 .fs_trim(crate::world::FS_NAME, false)
                 .await
                 .map_err(|e| e.message)?;

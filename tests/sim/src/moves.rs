@@ -446,7 +446,7 @@ impl World {
             for device in left {
                 self.cover("disk left");
                 if let Some(running) = self.node(node) {
-                    running.close_device(&device.uuid).await;
+                    running.disks.close_device(&device.uuid).await;
                 }
                 // An administrator frees space on a full host before formatting a disk there.
                 device.disk.clear_faults();

@@ -331,6 +331,7 @@ impl<'a> Run<'a> {
         let hand_over = async {
             let restarting = services.expect_restart(false).await.ok()?;
             running
+                .base
                 .announce(node::Notice::Restarting(running.cluster().local()))
                 .await;
             let _ = running
@@ -338,7 +339,7 @@ impl<'a> Run<'a> {
                 .view()
                 .wait_for(|view| view.recovered == Layer::Fs)
                 .await;
-            Some((restarting, running.locks().0.save_locks()))
+            Some((restarting, running.base.locks().0.save_locks()))
         };
 
         let outcome = if is_sure { 9 } else { self.world.rng.below(8) };

@@ -17,7 +17,7 @@ use cluster::config::{Command, MemberState};
 use cluster::{Config, DiskId, Layer};
 use fs::upkeep::gc::GcOptions;
 use mirror::testing::Fault;
-use node::admin::How;
+use node::How;
 use oracle::op::{Op, Reply};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -372,7 +372,7 @@ impl<'a> Round<'a> {
         self.world.start(node).await?;
         self.until_out(node, disk).await?;
         let running = self.world.node(node).ok_or("a node is down")?;
-        let may_replace = running.replaceable(disk).is_ok();
+        let may_replace = running.disks.replaceable(disk).is_ok();
         drop(running);
 
         self.power_off(node);
@@ -405,7 +405,11 @@ impl<'a> Round<'a> {
 
         let node = self.world.node(side).ok_or("a node is down")?;
         let name = self.config()?.nodes[&self.world.id(side)].name.clone();
-        let chosen = within("a choice", node.fs_resolve(FS_NAME, &name, false)).await?;
+        let chosen = within(
+            "a choice",
+            node.redundancy.fs_resolve(FS_NAME, &name, false),
+        )
+        .await?;
         chosen.map(drop).map_err(|failure| failure.message)
     }
 
@@ -458,11 +462,11 @@ impl<'a> Round<'a> {
             ..How::default()
         };
         let (unheard, _) = tokio::sync::mpsc::channel(1);
-        let removed = within("a removal", node.disk_remove(disk, how, &unheard)).await?;
+        let removed = within("a removal", node.disks.disk_remove(disk, how, &unheard)).await?;
         removed.map_err(|failure| failure.message)?;
 
         for dead in self.world.bay(owner).take(|_| true) {
-            node.close_device(&dead.uuid).await;
+            node.disks.close_device(&dead.uuid).await;
         }
         let new = self.world.new_device().await?;
         self.world.bay(owner).put(new);
@@ -547,7 +551,7 @@ impl<'a> Round<'a> {
     /// A new program must work without a new mount, while the repair may still run.
     async fn write_anew(&mut self, node: usize) -> Result<(), String> {
         let running = self.world.node(node).ok_or("a node is down")?;
-        if within("a sync", running.sync()).await?.is_err() {
+        if within("a sync", running.mounts.sync()).await?.is_err() {
             if self.rescue == Rescue::KeepServing {
                 return Err("nothing has reverted, but a node reports lost data".into());
             }
@@ -572,7 +576,7 @@ impl<'a> Round<'a> {
         self.world.until("the repair has ended", is_whole).await?;
 
         let node = self.world.node(0).ok_or("n1 is down")?;
-        let acknowledged = within("an acknowledgement", node.acknowledge_losses()).await?;
+        let acknowledged = within("an acknowledgement", node.damage.acknowledge_losses()).await?;
         acknowledged.map(drop).map_err(|failure| failure.message)
     }
 

@@ -272,7 +272,11 @@ impl Round<'_> {
             }
             let name = config.node_of(kept).unwrap_or_default().to_string();
             let node = self.world.node(0).ok_or("n1 is down")?;
-            let chosen = within("a choice", node.fs_resolve(FS_NAME, &name, false)).await?;
+            let chosen = within(
+                "a choice",
+                node.redundancy.fs_resolve(FS_NAME, &name, false),
+            )
+            .await?;
             chosen.map_err(|failure| failure.message)?;
         }
         Ok(has_split)
@@ -325,7 +329,8 @@ impl Round<'_> {
         if has_reverted && self.reports("data_lost").await? {
             self.world.cover("loss reported");
             let node = self.world.node(0).ok_or("n1 is down")?;
-            let acknowledged = within("an acknowledgement", node.acknowledge_losses()).await?;
+            let acknowledged =
+                within("an acknowledgement", node.damage.acknowledge_losses()).await?;
             acknowledged.map_err(|failure| failure.message)?;
 
             // A daemon's collector now brings the trees without a name to `lost+found`.

@@ -60,7 +60,8 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
         };
         within(
             "a quota",
-            node.order_quotas(FS_NAME, order, &tokio::sync::mpsc::channel(1).0),
+            node.space
+                .order_quotas(FS_NAME, order, &tokio::sync::mpsc::channel(1).0),
         )
         .await?
         .map_err(|e| e.message)?;
@@ -127,7 +128,7 @@ pub(super) async fn make_border(world: &World, name: &str) -> Result<(), String>
     };
     let node = world.node(0).ok_or("n1 is down")?;
     let answers = tokio::sync::mpsc::channel(1).0;
-    let set = within("a quota", node.order_quotas(FS_NAME, order, &answers)).await?;
+    let set = within("a quota", node.space.order_quotas(FS_NAME, order, &answers)).await?;
     set.map(drop).map_err(|e| e.message)
 }
 
@@ -156,7 +157,8 @@ pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<Fil
 }
 
 pub(super) async fn take(node: Arc<Node>, number: u64) -> Result<Snapshot, String> {
-    node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None, None)
+    node.snapshots
+        .take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None, None)
         .await
         .map_err(|e| e.message)
 }
@@ -169,8 +171,12 @@ async fn take_of(node: Arc<Node>, number: u64, dir: Option<&str>) -> Result<Snap
     let paths = [format!("/{dir}")];
     let take = async {
         let quiet = &mut |_: &str, _, _| {};
-        let scope = node.prepare_scope(FS_NAME, &paths, quiet).await??;
-        node.take_scoped(scope, format!("s{number}"), Origin::Manual, None)
+        let scope = node
+            .snapshots
+            .prepare_scope(FS_NAME, &paths, quiet)
+            .await??;
+        node.snapshots
+            .take_scoped(scope, format!("s{number}"), Origin::Manual, None)
             .await
     };
     take.await.map_err(|e| e.message)
@@ -180,8 +186,13 @@ pub(super) async fn delete(
     node: &Node,
     numbers: impl IntoIterator<Item = SnapshotPoint>,
 ) -> Result<(), String> {
-    let (id, _) = node.filesystem(FS_NAME).await.map_err(|e| e.message)?;
-    node.delete_snapshots(id, numbers.into_iter().collect())
+    let (id, _) = node
+        .mounts
+        .filesystem(FS_NAME)
+        .await
+        .map_err(|e| e.message)?;
+    node.snapshots
+        .delete_snapshots(id, numbers.into_iter().collect())
         .await
         .map_err(|e| e.message)
 }

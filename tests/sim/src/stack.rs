@@ -140,7 +140,8 @@ impl Stack {
         if planted == Some(Planted::BlankDamage) {
             node.mirror().plant_blank_damage();
         }
-        node.keep_losses(&name, Vec::new(), Box::pin(async {}))
+        node.damage
+            .keep_losses(&name, Vec::new(), Box::pin(async {}))
             .await;
 
         // The other workloads run a collector of their own, much more often.
@@ -175,7 +176,7 @@ impl Stack {
     /// If that fails. The message says why.
     pub async fn mount(&mut self) -> Result<(), String> {
         if self.fs.is_none() {
-            let opened = tokio::time::timeout(PATIENCE, self.node.filesystem(FS_NAME)).await;
+            let opened = tokio::time::timeout(PATIENCE, self.node.mounts.filesystem(FS_NAME)).await;
             self.fs = Some(
                 opened
                     .map_err(|_| "mounting does not finish")?
@@ -188,8 +189,8 @@ impl Stack {
 
     /// Stops the node in the daemon's order.
     pub(super) async fn stop(&self) {
-        let written = self.node.written();
-        self.node.begin_end();
+        let written = self.node.damage.written();
+        self.node.mounts.begin_end();
         self.node.take_leave().await;
         tokio::select! {
             biased;

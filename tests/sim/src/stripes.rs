@@ -9,7 +9,7 @@ use fs::ops::data::{At, Payload};
 use fs::ops::{Caller, NewNode};
 use fs::{FileSystem, Ino};
 use mirror::{Kind, REGION_BLOCKS};
-use node::admin::Space;
+use node::Space;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,12 +62,14 @@ fn with_disks(rotating_percent: u64, test: impl AsyncFnOnce(&World, &[Fs]) -> fs
         };
 
         let nodes = Vec::from_iter((0..NODES).filter_map(|node| world.node(node)));
-        let made = nodes[0].mkfs("media", 2, Space::Pooled(None), None, choice);
+        let made = nodes[0]
+            .space
+            .mkfs("media", 2, Space::Pooled(None), None, choice);
         made.await.map_err(|error| error.message)?;
         world.settled().await?;
         let mut mounts = Vec::new();
         for node in &nodes {
-            let opened = node.filesystem("media").await;
+            let opened = node.mounts.filesystem("media").await;
             let (_, fs) = opened.map_err(|error| error.message)?;
             mounts.push(fs);
         }

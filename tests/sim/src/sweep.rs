@@ -198,7 +198,7 @@ async fn change_disks(world: &World, programs: &Programs, before: Before) -> Res
         Before::Upgrade => {
             *world.nodes[0].host.level.lock() = Level::OWN;
             let first = world.stack(0).ok_or("the first node is down")?;
-            let raised = first.node.require(Level::OWN).await;
+            let raised = first.node.base.require(Level::OWN).await;
             raised.map_err(|e| e.message)?;
         }
         Before::Growth => world.until("all disks have grown", have_grown).await?,

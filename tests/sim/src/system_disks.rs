@@ -17,7 +17,7 @@ use cluster::{BoxFuture, Timing, watch};
 use consensus::shell::WriteFailure;
 use consensus::store::{Batch, MemoryStore, Saved, Store, StoreError};
 use node::Node;
-use node::admin::Space;
+use node::Space;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -117,7 +117,7 @@ fn set_sickness(world: &World, node: usize, sickness: Option<Sickness>) {
         lacks_space: false,
     });
     if let Some(node) = world.node(node) {
-        node.note_store_failure(failure);
+        node.health.note_store_failure(failure);
     }
 }
 
@@ -125,7 +125,9 @@ fn set_sickness(world: &World, node: usize, sickness: Option<Sickness>) {
 async fn make(change: Change, node: Arc<Node>, number: u64) -> Result<(), String> {
     match change {
         Change::Growth => {
-            let made = node.mkfs(SECOND_FS, 2, Space::Pooled(None), None, Choice::default());
+            let made = node
+                .space
+                .mkfs(SECOND_FS, 2, Space::Pooled(None), None, Choice::default());
             within("mkfs", made).await?.map_err(|e| e.message)?;
         }
         Change::Snapshot => {

@@ -111,7 +111,7 @@ impl Volume {
         let node = world.node(node).ok_or("the node is down")?;
         within(
             "a quota",
-            node.order_quotas(FS_NAME, order, &mpsc::channel(1).0),
+            node.space.order_quotas(FS_NAME, order, &mpsc::channel(1).0),
         )
         .await?
         .map_err(|e| e.message)?;
@@ -134,7 +134,8 @@ impl Volume {
         let node = world.node(node).ok_or("the node is down")?;
         match within(
             "an order",
-            node.order_tenancies(FS_NAME, order, &mpsc::channel(1).0),
+            node.space
+                .order_tenancies(FS_NAME, order, &mpsc::channel(1).0),
         )
         .await?
         .map_err(|e| e.message)?
@@ -291,7 +292,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
         let change = async {
             let changed = within(
                 "a quota",
-                node.order_quotas(FS_NAME, order, &mpsc::channel(1).0),
+                node.space.order_quotas(FS_NAME, order, &mpsc::channel(1).0),
             )
             .await;
             (changed.map(|changed| changed.is_ok()), begun.elapsed())
@@ -311,7 +312,11 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
             .config()
             .and_then(|config| Some(config.fs_named(FS_NAME)?.0))
             .ok_or("no node is up")?;
-        let tenancies = world.node(tenant).ok_or("the node is down")?.tenancies(id);
+        let tenancies = world
+            .node(tenant)
+            .ok_or("the node is down")?
+            .space
+            .tenancies(id);
         require(
             tenancies.iter().any(|own| own.dir == volume.number) == is_taken,
             "a refused tenant keeps its tenancy",
@@ -505,7 +510,7 @@ impl Round<'_> {
                 .ok_or("no node is up")?;
             let is_clean = |w: &World| {
                 w.node(tenant)
-                    .is_some_and(|node| node.tenancies(fs).iter().all(|own| !own.is_here))
+                    .is_some_and(|node| node.space.tenancies(fs).iter().all(|own| !own.is_here))
             };
             world
                 .until("the tenancies of the last boot have ended", is_clean)

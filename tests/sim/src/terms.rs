@@ -108,7 +108,7 @@ impl Terms {
         let terms = self.clone();
         let running = node.clone();
         node.spawn(async move {
-            let Ok((_, fs)) = Box::pin(running.filesystem(FS_NAME)).await else {
+            let Ok((_, fs)) = Box::pin(running.mounts.filesystem(FS_NAME)).await else {
                 return;
             };
             let index = running.cluster().local().0 as usize - 1;

@@ -24,6 +24,7 @@ pub(super) async fn run(
         if has_false_promises {
             trim_alone(&node, &disk).await;
         } else if node
+            .space
             .fs_trim(FS_NAME, false)
             .await
             .is_ok_and(|text| text.contains(" gave "))

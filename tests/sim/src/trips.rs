@@ -220,7 +220,7 @@ fn lonely_locks_take_no_round_trip() {
         };
         for (locks, _) in (0..3)
             .filter_map(|node| world.node(node))
-            .map(|node| node.locks())
+            .map(|node| node.base.locks())
         {
             let step = async |_| {
                 locks

@@ -36,7 +36,7 @@ use consensus::store::{MemoryStore, Saved, Store};
 use fs::FileSystem;
 use mirror::testing::{DiskOptions, Fault, SimDisk};
 use node::Notice;
-use node::admin::Space;
+use node::Space;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -309,7 +309,7 @@ impl World {
         };
         let made = tokio::time::timeout(
             PATIENCE,
-            self.node(0).ok_or("n1 is down")?.mkfs(
+            self.node(0).ok_or("n1 is down")?.space.mkfs(
                 FS_NAME,
                 options.copies,
                 space,
@@ -880,7 +880,7 @@ impl World {
         if let Some(running) = self.node(node) {
             let announced = tokio::time::timeout(
                 PATIENCE,
-                running.announce(Notice::Restarting(self.id(node))),
+                running.base.announce(Notice::Restarting(self.id(node))),
             )
             .await;
             announced.map_err(|_| format!("n{} cannot announce its restart", node + 1))?;

@@ -100,7 +100,7 @@ impl Commands {
         }
 
         let Taken { uuid, size, .. } = self.take(new, None, tell).await?;
-        let class = self.node.describe_class(&uuid);
+        let class = self.node.disks.describe_class(&uuid);
         let path = wanted.path.display();
         Ok(format!(
             "{path} ({size}) is now part of the cluster. File systems use it at once, unless \
@@ -110,8 +110,8 @@ impl Commands {
 
     async fn disk_replace(&self, old: DiskId, new: &NewDisk, tell: &Tell) -> Outcome<String> {
         let wanted = &new.wanted;
-        let failed = self.node.replaceable(old)?;
-        let _replacing = self.node.begin_replacement();
+        let failed = self.node.disks.replaceable(old)?;
+        let _replacing = self.node.redundancy.begin_replacement();
         let predecessor = self.predecessor(old, failed);
         let old_path = self.path_of(&failed).await?;
         let label = labels::read(&wanted.path).await;
@@ -129,7 +129,7 @@ impl Commands {
                 );
             }
             // The daemon keeps a failed disk open.
-            self.node.close_device(&failed).await;
+            self.node.disks.close_device(&failed).await;
         }
 
         let added = label.filter(|label| self.disk_in_use(&label.uuid).is_some());
@@ -144,7 +144,7 @@ impl Commands {
                 let disk = self.disk_in_use(&label.uuid);
                 if let Some((disk, class)) = disk.zip(new.class) {
                     let command = PoolCommand::Classes(ClassCommand::SetDisk(disk, class));
-                    self.node.propose(Command::Pool(command)).await?;
+                    self.node.base.propose(Command::Pool(command)).await?;
                 }
                 label.uuid
             }
@@ -156,7 +156,7 @@ impl Commands {
         };
 
         let warnings = outdated_copies::given_up_with(&self.node.config(), old);
-        self.node.replace_disk(old, &uuid).await?;
+        self.node.disks.replace_disk(old, &uuid).await?;
         // A disk that stays for its sole copies must be able to return.
         let stranded = describe_stranded(&self.node.config(), Drainee::Disk(old));
         if stranded.is_none()
@@ -166,7 +166,7 @@ impl Commands {
         }
 
         let path = wanted.path.display();
-        let class = self.node.describe_class(&uuid);
+        let class = self.node.disks.describe_class(&uuid);
         let front = match self.disk_in_use(&uuid) {
             Some(id) => self.describe_front(id, &predecessor, why_no_front),
             None => String::new(),
@@ -195,7 +195,7 @@ impl Commands {
         let ssd = new.ssd.as_ref();
         let old = new.old;
         let what = || format!("disk {}", wanted.path.display());
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let config = self.node.config();
         let node = self.node.cluster().local();
         self.refuse_ssd(&wanted.path, ssd).await?;
@@ -263,7 +263,7 @@ impl Commands {
         let blocks = disk.data_blocks();
         let what = || format!("disk {}", path.display());
         let name = path.display().to_string();
-        self.node.disk_forgotten(&name);
+        self.node.disks.disk_forgotten(&name);
 
         let options = settings.mirror_options();
         let added = async {
@@ -271,8 +271,9 @@ impl Commands {
             let disk = OpenDisk::open(halves.unwrap_or(whole), config.cluster, options)
                 .await
                 .context(what)?;
-            self.node.intend_class(uuid, class, old);
+            self.node.disks.intend_class(uuid, class, old);
             self.node
+                .disks
                 .add_device(Device {
                     name,
                     uuid,
@@ -329,7 +330,7 @@ impl Commands {
         tell: &Tell,
     ) -> Outcome<Option<Arc<dyn BlockDevice>>> {
         // Until it is a member, the node may go back to a release that refuses the new label.
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let cluster = self.node.config().cluster;
         let Some(wanted) = ssd else {
             disk.label(cluster, uuid, tell).await?;

@@ -8,7 +8,7 @@ use cluster::config::{Applied, Command, Config};
 use failure::{Context, Failure, Outcome, bail};
 use mirror::format::halves::Half;
 use mirror::{BlockDevice, FileDevice, OpenDisk, SplitDevice, Ssd};
-use node::admin::How;
+use node::How;
 use node::{Answers, Device};
 use reports::events::Kind;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ impl Commands {
     ) -> Outcome<String> {
         let what = || format!("disk {}", path.display());
         backing::refuse_pulsar(path).await?;
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let config = self.node.config();
         let me = self.node.cluster().local();
         let Some(label) = labels::read(path).await else {
@@ -60,7 +60,7 @@ impl Commands {
                 dry_run,
                 ..How::default()
             };
-            self.node.change(command, how, answers).await?;
+            self.node.redundancy.change(command, how, answers).await?;
             return Ok(format!(
                 "{id} would become a disk of this node; nothing was changed"
             ));
@@ -82,7 +82,7 @@ impl Commands {
         }
         let old_path = self.listed_path(&label.uuid)?;
         let is_new = self.list_device(path, label.uuid)?;
-        let made = self.node.adopt(*id, label.uuid, answers).await;
+        let made = self.node.disks.adopt(*id, label.uuid, answers).await;
         if made.is_err() && is_new {
             remove_disk(&self.config, path)?;
             if let Some(ssd) = new_ssd {
@@ -92,19 +92,19 @@ impl Commands {
 
         let made = made?;
         let name = path.display().to_string();
-        self.node.disk_forgotten(&name);
+        self.node.disks.disk_forgotten(&name);
         let device = Device {
             name,
             uuid: label.uuid,
             blocks: info.blocks,
             disk,
         };
-        self.node.add_device(device).await?;
+        self.node.disks.add_device(device).await?;
         if let Some(old_path) = old_path.filter(|old| old != path) {
             self.forget(&old_path, &label.uuid)?;
         }
 
-        self.node.follow(&made, answers, |_| true).await;
+        self.node.redundancy.follow(&made, answers, |_| true).await;
         if !self.node.config().disks.contains_key(id) {
             bail!("another command has removed {id} meanwhile; see 'pulsar disk list'");
         }
@@ -202,10 +202,10 @@ impl Commands {
         loop {
             let config = views.borrow_and_update().config.clone();
             self.mounts.close_deleted(&config).await;
-            self.node.close_deleted(&config);
-            for uuid in self.node.retired(&config) {
+            self.node.mounts.close_deleted(&config);
+            for uuid in self.node.disks.retired(&config) {
                 let path = self.path_of(&uuid).await.ok().flatten();
-                self.node.close_device(&uuid).await;
+                self.node.disks.close_device(&uuid).await;
                 let name = path
                     .as_deref()
                     .map_or_else(String::new, |path| path.display().to_string());

@@ -52,7 +52,7 @@ impl Commands {
     pub(crate) async fn verify_before_add(&self, new: &NewDisk, tell: &Tell) -> Outcome<()> {
         let erased = self.erased_with(&new.wanted).await;
         if let Some(old) = new.old.filter(|_| !erased.is_empty()) {
-            self.node.replaceable(old)?;
+            self.node.disks.replaceable(old)?;
         }
         self.verify_other_copies(erased, tell).await
     }
@@ -166,7 +166,7 @@ impl Commands {
 
     /// Whether an administrator has acknowledged the lost blocks of a mirror.
     async fn has_given_up_losses(&self, mirror: MirrorId) -> bool {
-        let lost = self.node.all_lost_blocks().await;
+        let lost = self.node.damage.all_lost_blocks().await;
         let whole = BlockSpan::new(BlockNo::new(mirror, 0), u32::MAX);
         let runs = Vec::from_iter(lost.overlapping(whole));
         !runs.is_empty() && runs.iter().all(|run| run.is_acknowledged)

@@ -46,7 +46,7 @@ impl Commands {
         tell: &Tell,
         answers: &Answers,
     ) -> Outcome<String> {
-        self.node.until_member().await?;
+        self.node.base.until_member().await?;
         let _announced = match order {
             FrontOrder::Cancel { disk } => return self.cancel_move(DiskId(disk)).await,
             FrontOrder::Move { disk, .. } => Some(self.ssds.announce_move(DiskId(disk))),
@@ -173,7 +173,7 @@ impl Commands {
                 "{id} works; to move its front to another SSD, run 'pulsar disk front {id} PATH'"
             );
         }
-        self.node.replaceable(id)?;
+        self.node.disks.replaceable(id)?;
         let mut backs = self.stranded().await?;
         let Some(named) = backs.iter().find(|back| back.id == id) else {
             bail!(

@@ -55,7 +55,7 @@ impl Commands {
     /// No label names the SSD if both halves are missing, or if an interrupted command has erased
     /// the old front.
     fn remembered_ssd(&self, uuid: [u8; 16]) -> Option<FormerSsd> {
-        let name = self.node.last_ssd_of(&uuid)?;
+        let name = self.node.disks.last_ssd_of(&uuid)?;
         let open = self.ssds.all().into_iter().find(|ssd| ssd.name() == name);
         Some(open.map_or(FormerSsd::Lost(name), FormerSsd::Working))
     }
@@ -98,8 +98,11 @@ impl Commands {
         }
 
         // A disk that is only silent would return to service by itself.
-        self.node.propose(Command::DiskFault { disk: old }).await?;
-        self.node.close_device(&uuid).await;
+        self.node
+            .base
+            .propose(Command::DiskFault { disk: old })
+            .await?;
+        self.node.disks.close_device(&uuid).await;
         for (front, disk) in ssd.fronts() {
             if disk == uuid {
                 let freed = ssd.remove_front(front).await;

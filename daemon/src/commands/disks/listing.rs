@@ -17,7 +17,7 @@ impl Commands {
         let _recording = RECORDING.lock();
         let settings = Settings::load(&self.config)?;
         let mut labels = Labels::load(&settings.state_dir);
-        let mut in_use = self.node.disk_paths();
+        let mut in_use = self.node.base.disk_paths();
         for ssd in self.ssds.all() {
             in_use.insert(ssd.uuid(), ssd.name().to_owned());
         }
@@ -33,7 +33,9 @@ impl Commands {
             displaced = labels.of(&present);
             labels.set(&present, other);
             add_disk(&self.config, &present)?;
-            self.node.disk_forgotten(&present.display().to_string());
+            self.node
+                .disks
+                .disk_forgotten(&present.display().to_string());
         }
 
         labels.set(path, uuid);
@@ -56,7 +58,7 @@ impl Commands {
             return Ok(());
         }
 
-        self.node.disk_forgotten(&path.display().to_string());
+        self.node.disks.disk_forgotten(&path.display().to_string());
         settings.disks.retain(|disk| disk.path != path);
         remove_disk(&self.config, path)?;
         let others = Vec::from_iter(settings.disks.iter().map(|disk| disk.path.as_path()));

@@ -80,7 +80,7 @@ impl Commands {
                 self.make_space(&ssd, blocks, old).await?;
                 return Ok(Checked::InUse(ssd));
             }
-            if self.node.has_disk(&label.uuid) {
+            if self.node.disks.has_disk(&label.uuid) {
                 bail!(
                     "{shown} is a disk of this node, so it cannot hold fronts too; give the SSD \
                      one partition for each use"
@@ -171,7 +171,7 @@ impl Commands {
         let free = ssd.free_blocks().await.context(what)?;
         match old {
             Some(old) if free < blocks => {
-                let uuid = self.node.replaceable(old)?;
+                let uuid = self.node.disks.replaceable(old)?;
                 require_space(path, free + ssd.blocks_of_disk(uuid), blocks).map_err(explain)?;
                 self.erase_front(ssd, old, uuid).await
             }
@@ -191,7 +191,7 @@ impl Commands {
     }
 
     fn is_unknown(&self, disk: [u8; 16]) -> bool {
-        id_of(&self.node.config(), disk).is_none() && !self.node.has_disk(&disk)
+        id_of(&self.node.config(), disk).is_none() && !self.node.disks.has_disk(&disk)
     }
 
     /// Formats a new SSD, and adds it to the settings.
@@ -214,7 +214,7 @@ impl Commands {
         if let Some(old_path) = old_path.filter(|old| old != path) {
             self.forget(&old_path, &ssd.uuid())?;
         }
-        self.node.disk_forgotten(&path.display().to_string());
+        self.node.disks.disk_forgotten(&path.display().to_string());
         self.ssds.insert(ssd.clone());
         Ok(())
     }
@@ -232,7 +232,7 @@ impl Commands {
         let config = self.node.config();
         match id_of(&config, disk) {
             Some(id) => self.node.mirror().works_without(id, front),
-            None => config.retired.contains(&disk) && !self.node.has_disk(&disk),
+            None => config.retired.contains(&disk) && !self.node.disks.has_disk(&disk),
         }
     }
 

@@ -152,7 +152,7 @@ impl Alerts {
     }
 
     fn change_book<T>(&self, change: impl FnOnce(&mut AlertBook) -> T) -> T {
-        let now_s = self.node.record_date_s();
+        let now_s = self.node.base.record_date_s();
         let mut book = self.book.lock();
         let before = book.clone();
         let result = change(&mut book);
@@ -218,7 +218,7 @@ impl Alerts {
             return (is_due && self.node.cluster().lease_valid()).then(Alert::default);
         }
 
-        let now_s = self.node.record_date_s();
+        let now_s = self.node.base.record_date_s();
         let watch = self.watch.borrow();
         Alert::due(&self.book.lock(), &to.id, &watch, elsewhere, now_s)
     }
@@ -291,7 +291,7 @@ impl Alerts {
     /// Delivers a message, and keeps the result for the note and the next attempt.
     async fn attempt(&self, to: &ListedDestination, message: &Message) -> Result<(), Undelivered> {
         let result = deliver(&to.destination, message).await;
-        let at_s = self.node.record_date_s();
+        let at_s = self.node.base.record_date_s();
         self.with_line(&to.id, |line| {
             let earlier = line.setback.take();
             let Err(Undelivered { why, .. }) = &result else {
@@ -348,6 +348,7 @@ impl Alerts {
             }
         }
         self.node
+            .health
             .set_own_notes(ProblemCode::AlertsUndelivered, undelivered);
 
         if let Some(path) = &self.damaged_file
@@ -355,7 +356,9 @@ impl Alerts {
         {
             notes.push(note_on_damage(path));
         }
-        self.node.set_own_notes(ProblemCode::AlertFailing, notes);
+        self.node
+            .health
+            .set_own_notes(ProblemCode::AlertFailing, notes);
     }
 
     /// Sends a test to all destinations at once.

@@ -45,7 +45,7 @@ impl Alerts {
     }
 
     fn list(&self) -> AlertList {
-        let now_s = self.node.record_date_s();
+        let now_s = self.node.base.record_date_s();
         let book = self.book.lock();
         AlertList {
             schema_version: SCHEMA_VERSION,
@@ -154,7 +154,7 @@ impl Alerts {
         };
         let text = format!("the alerts for {pattern} are muted {end}{doubt}");
 
-        let until_s = for_s.map(|seconds| self.node.record_date_s().saturating_add(seconds));
+        let until_s = for_s.map(|seconds| self.node.base.record_date_s().saturating_add(seconds));
         self.change_book(|book| book.mute(pattern, until_s));
         Ok(text)
     }

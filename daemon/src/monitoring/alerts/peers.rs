@@ -53,7 +53,7 @@ impl Alerts {
     /// Begins to answer the other nodes.
     pub(super) fn listen(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
-        self.node.answer_for_alerts(Arc::new(move |question| {
+        self.node.base.answer_for_alerts(Arc::new(move |question| {
             let alerts = weak.upgrade();
             Box::pin(async move { alerts?.answer(question).await })
         }));
@@ -100,7 +100,10 @@ impl Alerts {
         let me = self.node.cluster().local();
         let mut others = Vec::from_iter(config.up());
         others.retain(|node| *node != me);
-        let asking = self.node.ask_about_alerts(&others, json!(question), limit);
+        let asking = self
+            .node
+            .base
+            .ask_about_alerts(&others, json!(question), limit);
         asking.await.into_iter().collect()
     }
 

@@ -52,7 +52,7 @@ impl HookTroubles {
             let directory = directory.clone();
             if let Ok(notes) = tokio::task::spawn_blocking(move || troubles.find(&directory)).await
             {
-                node.set_own_notes(ProblemCode::HookFailing, notes);
+                node.health.set_own_notes(ProblemCode::HookFailing, notes);
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

@@ -13,7 +13,7 @@ use crate::mounts::{Mounts, Remembered};
 use failure::{Context, Outcome, bail};
 use fs::FileSystem;
 use fuse::{InheritedMount, MountState};
-use node::losses::Inherited;
+use node::lost_writes::Inherited;
 use reports::events::Kind;
 use sld::ObjectId;
 use std::collections::BTreeSet;
@@ -215,7 +215,7 @@ impl Mounts {
         self.until_recovered().await?;
         self.server(mounted.source().fs).await?;
 
-        let (fs_id, fs) = self.node.filesystem(mounted.source().fs).await?;
+        let (fs_id, fs) = self.node.mounts.filesystem(mounted.source().fs).await?;
         let mount_state = MountState::open(mount_fds.mount_state.as_fd()).context(what)?;
         mount_state.check_age().context(what)?;
         if mount_state.shows_other_than(fs_id, fs.root()) {
@@ -241,7 +241,7 @@ impl Mounts {
         let mut lost = reclaimed.keep_only(&claims).await;
         lost.extend(inherited.spoiled(&fs));
         let cause = cause_in(&mount_state);
-        let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded, cause);
+        let _recorded = Inherited::new(&self.node.damage, mounted.source().fs, recorded, cause);
 
         // The keeper of an unserved mount may need this daemon's descriptor to close at its end.
         let (fuse, revived) = if mount_state.is_unserved() {

@@ -32,8 +32,11 @@ impl<'a> Reclaimed<'a> {
     ) -> io::Result<Reclaimed<'a>> {
         let inherited = InheritedMount::read(mount_state)?;
         let claims = inherited.claims(fs, mount_state).await;
-        node.locks().0.set_withheld(&claims, true);
-        let lost = node.reclaim_locks(claims.clone(), inherited.epoch()).await;
+        node.base.locks().0.set_withheld(&claims, true);
+        let lost = node
+            .mounts
+            .reclaim_locks(claims.clone(), inherited.epoch())
+            .await;
         Ok(Reclaimed { node, claims, lost })
     }
 
@@ -41,7 +44,7 @@ impl<'a> Reclaimed<'a> {
     /// that have ended meanwhile. Returns the objects on which programs have lost locks. Only
     /// the mount knows whether the right to a directory had one.
     pub(super) async fn keep_only(mut self, held: &[Claim]) -> BTreeSet<ObjectId> {
-        let (locks, _) = self.node.locks();
+        let (locks, _) = self.node.base.locks();
         let held: HashSet<Claim> = held.iter().copied().collect();
         let mut lost = BTreeSet::new();
         for claim in &self.claims {
@@ -60,7 +63,7 @@ impl<'a> Reclaimed<'a> {
 
 impl Drop for Reclaimed<'_> {
     fn drop(&mut self) {
-        let (locks, _) = self.node.locks();
+        let (locks, _) = self.node.base.locks();
         for claim in &self.claims {
             locks.give_up(*claim);
         }
@@ -75,13 +78,13 @@ impl Mounts {
         let mut reclaiming = JoinSet::new();
         for Handed { mounted, session } in handed {
             if let Some(inherited) = &session.predecessor
-                && let Ok((fs_id, fs)) = self.node.filesystem(mounted.source().fs).await
+                && let Ok((fs_id, fs)) = self.node.mounts.filesystem(mounted.source().fs).await
                 && !session.mount_state.shows_other_than(fs_id, fs.root())
             {
                 let claims = inherited.claims(&fs, &session.mount_state).await;
                 let epoch = inherited.epoch();
                 let node = self.node.clone();
-                reclaiming.spawn(async move { node.reclaim_locks(claims, epoch).await });
+                reclaiming.spawn(async move { node.mounts.reclaim_locks(claims, epoch).await });
             }
         }
 

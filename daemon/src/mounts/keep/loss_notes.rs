@@ -198,18 +198,19 @@ pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, h
         .chain(held)
         .map(|Note { key, loss }| (key, loss))
         .collect();
-    node.keep_losses(
-        name,
-        found,
-        Box::pin(async { drop(tokio::task::spawn_blocking(remove).await) }),
-    )
-    .await;
+    node.damage
+        .keep_losses(
+            name,
+            found,
+            Box::pin(async { drop(tokio::task::spawn_blocking(remove).await) }),
+        )
+        .await;
 }
 
 /// Saves a node's losses before the daemon exits. `pulsar stop` and the next daemon must find them
 /// even if the record fails.
 pub(crate) async fn save_at_last(node: &Node, settings: &Settings) {
-    let Some(losses) = node.save_losses().await else {
+    let Some(losses) = node.damage.save_losses().await else {
         return;
     };
     let settings = settings.clone();

@@ -16,7 +16,7 @@ use fs::Ino;
 use fuse::{EndedMount, MountState};
 use linux::Device;
 use linux::look::{self, Look, patiently};
-use node::losses::Inherited;
+use node::lost_writes::Inherited;
 use reports::losses::Cause;
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, OpenOptions};
@@ -269,7 +269,7 @@ impl Mounts {
             if left.copy.signature() == *SIGNATURE {
                 succession.ended.push(ended.only_locks());
                 succession.recorded.push(Inherited::new(
-                    &self.node,
+                    &self.node.damage,
                     name,
                     BTreeSet::new(),
                     Cause::Stop,
@@ -278,7 +278,7 @@ impl Mounts {
                 let inodes = left.copy.unsaved().into_keys().collect();
                 succession.ended.push(ended);
                 succession.recorded.push(Inherited::new(
-                    &self.node,
+                    &self.node.damage,
                     name,
                     inodes,
                     cause_in(&left.copy),

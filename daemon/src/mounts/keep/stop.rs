@@ -125,12 +125,12 @@ async fn save_stores(node: &Node, mounted: &Remembered, handle: &Served) {
         let config = node.config();
         config.only_on(|disk| !config.serves(disk)).is_empty()
     };
-    let written = node.written();
+    let written = node.damage.written();
     let is_fetched = node.cluster().lease_valid()
         && tokio::select! {
             biased;
             () = fetch => true,
-            () = node.changes_stand_still(&written, ENDING * 2) => false,
+            () = node.damage.changes_stand_still(&written, ENDING * 2) => false,
             () = stores_are_overdue(is_all_in_reach) => false,
         };
     if !is_fetched

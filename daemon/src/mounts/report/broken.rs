@@ -20,7 +20,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 impl Mounts {
     fn broken(&self, more: bool) -> Broken {
         let (programs, refused_groups) = self.blocklist.broken();
-        let tenancies = self.node.fenced_tenancies();
+        let tenancies = self.node.space.fenced_tenancies();
         self.forget_unmounted();
         let state = self.state.lock();
         let mounts = state.served().into_iter().map(|(mount, served)| LiveMount {

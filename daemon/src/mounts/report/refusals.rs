@@ -50,7 +50,7 @@ async fn tell(node: Arc<Node>, fs: FsId, refusal: Refusal) {
 }
 
 async fn path_of(node: &Node, fs: &str, ino: Ino) -> String {
-    let path = match node.filesystem(fs).await {
+    let path = match node.mounts.filesystem(fs).await {
         Ok((_, opened)) => opened.path_of(ino).await.ok().flatten(),
         Err(_) => None,
     };

@@ -59,6 +59,7 @@ impl Mounts {
     ) -> Outcome<()> {
         self.until_recovered().await?;
         self.node
+            .mounts
             .filesystem(mounted.source().fs)
             .await?
             .1
@@ -91,7 +92,7 @@ impl Mounts {
     /// Continues the mounts of a restart, with their locks.
     async fn resume_all(self: &Arc<Self>, handed: Vec<Handed>, mut opens: BTreeMap<String, Opens>) {
         let is_member = !handed.is_empty() && self.until_recovered().await.is_ok();
-        if !is_member || self.node.locks().0.has_inherited() {
+        if !is_member || self.node.base.locks().0.has_inherited() {
             return self.resume_in_turn(handed, opens).await;
         }
 
@@ -153,9 +154,9 @@ impl Mounts {
         // know that it is still open.
         let (blocked_programs, _) = self.blocklist.broken();
         if !blocked_programs.is_empty() {
-            self.node.share_losses().await;
+            self.node.damage.share_losses().await;
         }
-        self.node.unblock_programs();
+        self.node.damage.unblock_programs();
 
         self.state.lock().has_resumed.send_replace(true);
         let mut missing = self.state.lock().missing.clone();
@@ -177,7 +178,7 @@ impl Mounts {
             reviving.spawn(self.clone().revive_or_replace(held));
         }
         while reviving.join_next().await.is_some() {}
-        self.node.notices().defer_answers([].into());
+        self.node.base.notices().defer_answers([].into());
 
         while restoring.join_next().await.is_some() {}
         self.state.lock().has_restored = true;

@@ -73,7 +73,9 @@ impl Mounts {
         let missing = missing.filter(|_| !state.stopping).cloned();
         if missing.is_none() {
             state.retried.remove(dir);
-            self.node.note_dead_mount(dir.display().to_string(), None);
+            self.node
+                .mounts
+                .note_dead_mount(dir.display().to_string(), None);
         }
         missing
     }
@@ -91,6 +93,6 @@ impl Mounts {
             .of_node(&node)
             .of_fs(fs)
             .of_item(&dir);
-        self.node.note_dead_mount(dir, Some(problem));
+        self.node.mounts.note_dead_mount(dir, Some(problem));
     }
 }

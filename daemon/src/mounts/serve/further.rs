@@ -196,7 +196,7 @@ impl Mounts {
         let mut live = Vec::from_iter(self.state.lock().live.clone());
         live.retain(|(_, (first, _))| first.fs == fs);
         // A node that leaves refuses the mount in the helper's next request.
-        if live.is_empty() || self.node.is_leaving() {
+        if live.is_empty() || self.node.members.is_leaving() {
             return Ok(Answer::done(""));
         }
 
@@ -204,7 +204,7 @@ impl Mounts {
         let table = own_table()?;
         live.sort_by_key(|(_, (first, _))| first.find_in(&table).map(|there| !there.has("ro")));
 
-        let (fs_id, opened) = self.node.filesystem(fs).await?;
+        let (fs_id, opened) = self.node.mounts.filesystem(fs).await?;
         let holds = self.holds().await;
         for (id, (_, served)) in live.iter().rev() {
             let Some(hold) = holds.get(id) else { continue };

@@ -108,7 +108,7 @@ impl Mounts {
         fuse: OwnedFd,
         is_detached: bool,
     ) -> Outcome<()> {
-        if self.node.is_leaving() {
+        if self.node.members.is_leaving() {
             bail!("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it");
         }
 
@@ -153,10 +153,10 @@ impl Mounts {
             );
         }
 
-        let (fs_id, opened) = self.node.filesystem(source.fs).await?;
+        let (fs_id, opened) = self.node.mounts.filesystem(source.fs).await?;
         session.mount_state.note_file_system(fs_id, opened.root());
         let continues = session.predecessor.is_some();
-        let beginning = self.node.begin_mount(fs_id).await?;
+        let beginning = self.node.mounts.begin_mount(fs_id).await?;
         if !continues {
             session.mount_state.note_numbering(beginning.numbering);
         }
@@ -237,9 +237,18 @@ impl Mounts {
         if continues {
             // Programs wait for a mount that continues, and the hold of the last daemon still
             // protects it.
-            return Some(self.node.hold_snapshot_soon(fs, number, Work::Mount));
+            return Some(
+                self.node
+                    .snapshots
+                    .hold_snapshot_soon(fs, number, Work::Mount),
+            );
         }
-        Some(self.node.hold_snapshot(fs, number, Work::Mount).await)
+        Some(
+            self.node
+                .snapshots
+                .hold_snapshot(fs, number, Work::Mount)
+                .await,
+        )
     }
 
     /// A mount that continues does not know the units of inherited handles. So this search must see
@@ -266,11 +275,11 @@ impl Mounts {
             access_times: options.access_times(),
             opens_devices: Arc::new(options.opens_devices().into()),
             is_dirsync: Arc::new(options.is_dirsync.into()),
-            lifetime: self.node.lifetime(),
+            lifetime: self.node.mounts.lifetime(),
             stuck: Arc::new(move || disk.is_stuck_for()),
-            locks: Some(self.node.locks()),
+            locks: Some(self.node.base.locks()),
             locks_per_user: self.locks_per_user,
-            notices: Some(self.node.notices()),
+            notices: Some(self.node.base.notices()),
             mount_state: session.mount_state.clone(),
             hidden_root: session.hidden_root.clone(),
             pinned,

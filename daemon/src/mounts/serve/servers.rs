@@ -7,7 +7,7 @@ use cluster::config::Config;
 use failure::{Context, Outcome};
 use fuse::{Lost, LostLock, Server, WritebackFailure};
 use node::Node;
-use node::losses;
+use node::lost_writes;
 use reports::losses::{Cause, LockHolder};
 use reports::names::show_name;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ impl Mounts {
     /// The server for the mounts of a file system. The first call opens the file system.
     pub(in crate::mounts) async fn server(&self, fs: &str) -> Outcome<Arc<Server>> {
         let name = fs.to_owned();
-        let (id, fs) = self.node.filesystem(fs).await?;
+        let (id, fs) = self.node.mounts.filesystem(fs).await?;
         if !self.servers.lock().await.contains_key(&id) {
             let what = || {
                 format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)")
             };
-            let root = self.node.across_reverts(id, || fs.require_root());
+            let root = self.node.mounts.across_reverts(id, || fs.require_root());
             root.await.context(what)?;
         }
 
@@ -77,8 +77,10 @@ fn tell(node: &Arc<Node>, id: FsId, fs: &str, lost: &Lost) {
         )
     };
     match lost {
-        Lost::Data(files) => losses::tell(node, fs, files),
-        Lost::Locks(locks) => losses::tell_locks(node, fs, locks.iter().map(held).collect()),
+        Lost::Data(files) => lost_writes::tell(&node.damage, fs, files),
+        Lost::Locks(locks) => {
+            lost_writes::tell_locks(&node.damage, fs, locks.iter().map(held).collect())
+        }
         Lost::Writeback {
             ino,
             generation,
@@ -90,8 +92,8 @@ fn tell(node: &Arc<Node>, id: FsId, fs: &str, lost: &Lost) {
                 WritebackFailure::Conflict => Cause::Conflict,
                 WritebackFailure::Other => Cause::WriteFailed,
             };
-            losses::tell_stores(node, id, *ino, *generation, cause);
+            lost_writes::tell_stores(&node.damage, id, *ino, *generation, cause);
         }
-        Lost::Emptied(ino) => losses::tell_emptied(node, id, *ino),
+        Lost::Emptied(ino) => lost_writes::tell_emptied(&node.damage, id, *ino),
     }
 }

@@ -12,10 +12,12 @@ impl Mounts {
     /// Begins to answer the restores.
     pub(crate) fn answer_for_users(self: &Arc<Self>) {
         let own = Arc::downgrade(self);
-        self.node.answer_for_users(Arc::new(move |fs, files| {
-            let mounts = own.upgrade();
-            Box::pin(async move { mounts?.users_of(fs, files).await })
-        }));
+        self.node
+            .snapshots
+            .answer_for_users(Arc::new(move |fs, files| {
+                let mounts = own.upgrade();
+                Box::pin(async move { mounts?.users_of(fs, files).await })
+            }));
     }
 
     /// `None` if this node cannot tell now.
@@ -43,7 +45,7 @@ impl Mounts {
                 Reliance::Writes => FileUse::Writes,
                 Reliance::Runs => FileUse::Runs,
             };
-            users.push(self.node.own_user(program.ino, how, program.pid));
+            users.push(self.node.snapshots.own_user(program.ino, how, program.pid));
         }
         Some(users)
     }

@@ -32,7 +32,7 @@ impl Opened {
             BesidePrograms::Proceed => return Ok(()),
         };
 
-        let census = self.node.users_of(self.id, files).await;
+        let census = self.node.snapshots.users_of(self.id, files).await;
         if !census.users.is_empty() {
             bail!(
                 "the restore would change files that programs use: {}. Nothing was changed; stop \
@@ -75,7 +75,7 @@ impl Opened {
 
         let mut parts = Vec::new();
         for user in users.iter().take(USERS_SHOWN) {
-            let search = self.node.path_in(&self.name, user.ino, None);
+            let search = self.node.mounts.path_in(&self.name, user.ino, None);
             let path = timeout(PATH_TIME_MAX, search).await.ok().flatten();
             let file = path.unwrap_or_else(|| format!("inode {}", self.fs.number_of(user.ino)));
             parts.push(user.describe(&file));

@@ -6,9 +6,9 @@
 
 // Window rc.4: its log has no records of restores, so this whole file stands in for them.
 
-use super::Entry;
-use crate::SnapshotHold;
-use crate::node::Node;
+use crate::snapshots::SnapshotTopic;
+use crate::snapshots::holds::SnapshotHold;
+use crate::snapshots::restores::Entry;
 use cluster::config::{Level, RestoreEnd, RestoreRecord, RetentionCommand, SnapshotPoint, Work};
 use cluster::{FsId, VecSet};
 use failure::Outcome;
@@ -32,15 +32,19 @@ fn tag_of(path: &str) -> String {
     format!("{SOURCE}{digest:.16}")
 }
 
-pub(super) async fn enter(node: &Node, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
+pub(super) async fn enter(
+    topic: &SnapshotTopic,
+    fs: FsId,
+    record: &RestoreRecord,
+) -> Outcome<Entry> {
     let blocked = || Entry::Blocked("another restore of this file system is running".into());
-    let Some(hold) = node.hold_snapshot_alone(fs, record.source, Work::Restore) else {
+    let Some(hold) = topic.hold_snapshot_alone(fs, record.source, Work::Restore) else {
         return Ok(blocked());
     };
 
     // The log orders the holds of two rivals, so at least one of them sees the other.
-    node.record_holds(fs).await;
-    let config = node.config();
+    topic.record_holds(fs).await;
+    let config = topic.base.config();
     let unrecorded = config.unrecorded_restores(fs);
     if config.level >= Level::GUARDS || unrecorded.iter().any(|(life, _)| *life != record.life) {
         return Ok(blocked());
@@ -49,7 +53,7 @@ pub(super) async fn enter(node: &Node, fs: FsId, record: &RestoreRecord) -> Outc
     let tag = tag_of(&record.path);
     let mut tags = config.retention_of(fs).tags_of(record.source);
     let is_new = !tags.any(|own| own == tag);
-    add_tag(node, fs, record.source, tag.clone()).await?;
+    add_tag(topic, fs, record.source, tag.clone()).await?;
     Ok(Entry::Tagged(Tagged {
         fs,
         tag,
@@ -58,20 +62,26 @@ pub(super) async fn enter(node: &Node, fs: FsId, record: &RestoreRecord) -> Outc
     }))
 }
 
-async fn add_tag(node: &Node, fs: FsId, number: SnapshotPoint, tag: String) -> Outcome<()> {
-    node.change_retention(fs, RetentionCommand::Hold([number].into(), tag))
+async fn add_tag(
+    topic: &SnapshotTopic,
+    fs: FsId,
+    number: SnapshotPoint,
+    tag: String,
+) -> Outcome<()> {
+    topic
+        .change_retention(fs, RetentionCommand::Hold([number].into(), tag))
         .await
 }
 
 /// Takes a tag from those snapshots that have it, and that `is_meant` accepts.
 async fn release(
-    node: &Node,
+    topic: &SnapshotTopic,
     fs: FsId,
     tag: &str,
     is_meant: impl Fn(SnapshotPoint) -> bool,
 ) -> Outcome<()> {
     let mut numbers = VecSet::new();
-    for (number, own) in &node.config().retention_of(fs).tags {
+    for (number, own) in &topic.base.config().retention_of(fs).tags {
         if own == tag && is_meant(*number) {
             numbers.insert(*number);
         }
@@ -79,44 +89,49 @@ async fn release(
     if numbers.is_empty() {
         return Ok(());
     }
-    node.change_retention(fs, RetentionCommand::Release(numbers, tag.into()))
+    topic
+        .change_retention(fs, RetentionCommand::Release(numbers, tag.into()))
         .await
 }
 
 /// Ends the tags of all attempts to restore a path.
-pub(super) async fn release_path(node: &Node, fs: FsId, path: &str) -> Outcome<()> {
+pub(super) async fn release_path(topic: &SnapshotTopic, fs: FsId, path: &str) -> Outcome<()> {
     let tag = tag_of(path);
-    release(node, fs, &format!("{SAVED}{tag}"), |_| true).await?;
-    release(node, fs, &tag, |_| true).await
+    release(topic, fs, &format!("{SAVED}{tag}"), |_| true).await?;
+    release(topic, fs, &tag, |_| true).await
 }
 
 impl Tagged {
-    pub(super) async fn keep_saved(&mut self, node: &Node, saved: SnapshotPoint) -> Outcome<()> {
-        add_tag(node, self.fs, saved, format!("{SAVED}{}", self.tag)).await
+    pub(super) async fn keep_saved(
+        &mut self,
+        topic: &SnapshotTopic,
+        saved: SnapshotPoint,
+    ) -> Outcome<()> {
+        add_tag(topic, self.fs, saved, format!("{SAVED}{}", self.tag)).await
     }
 
-    pub(super) async fn end(self, node: &Node, end: RestoreEnd) -> Outcome<()> {
+    pub(super) async fn end(self, topic: &SnapshotTopic, end: RestoreEnd) -> Outcome<()> {
         if end == RestoreEnd::Untouched {
             let is_own = |number| Some(number) == self.newly_tagged;
-            release(node, self.fs, &self.tag, is_own).await?;
+            release(topic, self.fs, &self.tag, is_own).await?;
         }
         drop(self.hold);
-        node.record_holds(self.fs).await;
+        topic.record_holds(self.fs).await;
         Ok(())
     }
 }
 
 /// Ends the tags of the interrupted restores from some snapshots. Returns whether there were any.
 pub(super) async fn acknowledge(
-    node: &Node,
+    topic: &SnapshotTopic,
     fs: FsId,
     sources: &VecSet<SnapshotPoint>,
 ) -> Outcome<bool> {
-    let mut tags = left_behind(&node.config(), fs);
+    let mut tags = left_behind(&topic.base.config(), fs);
     tags.retain(|(number, _)| sources.contains(number));
     for (source, tag) in &tags {
-        release(node, fs, &format!("{SAVED}{tag}"), |_| true).await?;
-        release(node, fs, tag, |number| number == *source).await?;
+        release(topic, fs, &format!("{SAVED}{tag}"), |_| true).await?;
+        release(topic, fs, tag, |number| number == *source).await?;
     }
     Ok(!tags.is_empty())
 }

@@ -4,7 +4,12 @@ use crate::{check, sources};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The folders whose header, in `lib.rs` or `mod.rs`, has a table of their modules in layers.
-const LAYERED_FOLDERS: &[&str] = &["fuse/src/", "mirror/src/shell/", "services/src/"];
+const LAYERED_FOLDERS: &[&str] = &[
+    "fuse/src/",
+    "mirror/src/shell/",
+    "node/src/",
+    "services/src/",
+];
 
 /// For each top module, the others that it imports, each with one of the importing files.
 type Imports = BTreeMap<String, BTreeMap<String, String>>;

@@ -76,6 +76,26 @@ pub(crate) fn recorded_crate(name: &str) -> &str {
     }
 }
 
+/// The values whose fields travel side by side as the facts of a node.
+const PARTS_OF_NODE_FACTS: [&str; 7] = [
+    "BaseFacts",
+    "HealthFacts",
+    "MountFacts",
+    "SnapshotFacts",
+    "DamageFacts",
+    "RedundancyFacts",
+    "DriveFacts",
+];
+
+/// The type that owns the keys of a type. A key can move between the parts of one object.
+pub(crate) fn owner_of_keys(name: &str) -> &str {
+    if PARTS_OF_NODE_FACTS.contains(&name) {
+        "NodeFacts"
+    } else {
+        name
+    }
+}
+
 fn ends_word(letter: char) -> bool {
     !letter.is_alphanumeric() && letter != '_'
 }

@@ -3,6 +3,7 @@
 //!
 //! No fact shows an order or the width of a number. So a new key or word removes no fact.
 
+use crate::renames::{owner_of_keys, recorded_crate};
 use crate::shape::{Body, Definition, Field, Options, Shape, TypeId, Variant};
 use crate::source::Source;
 use std::collections::BTreeSet;
@@ -23,8 +24,8 @@ fn facts_of_type(source: &Source, id: &TypeId) -> Vec<String> {
     let definition = source.definition(id, &[]);
     let owner = format!(
         "{} {}",
-        crate::renames::recorded_crate(&id.module[0]),
-        definition.name
+        recorded_crate(&id.module[0]),
+        owner_of_keys(&definition.name)
     );
     let options = &definition.options;
     match &definition.body {

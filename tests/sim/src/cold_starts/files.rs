@@ -41,7 +41,7 @@ fn shell_in(fs: &Arc<FileSystem>, file: usize) -> Shell {
 }
 
 async fn mount(node: &Arc<Node>) -> Result<Arc<FileSystem>, String> {
-    let opened = within("a mount", node.filesystem(FS_NAME)).await?;
+    let opened = within("a mount", node.mounts.filesystem(FS_NAME)).await?;
     Ok(opened.map_err(|failure| failure.message)?.1)
 }
 

@@ -57,7 +57,7 @@ pub(super) async fn stop_all(world: &mut World) -> Result<(), String> {
 
     let mut closing = Vec::new();
     for node in nodes {
-        node.begin_end();
+        node.mounts.begin_end();
         closing.push(tokio::spawn(async move { node.close_disks().await }));
     }
     for task in closing {
@@ -138,7 +138,7 @@ pub(super) async fn despite_dropouts<T>(
 /// Runs `fsck` on the last node, which mostly has no disk, and returns its findings.
 pub(super) async fn fsck(world: &World) -> Result<String, String> {
     let node = world.node(world.len() - 1).ok_or("a node is down")?;
-    let report = within("fsck", node.fsck(FS_NAME, &patient_client())).await?;
+    let report = within("fsck", node.damage.fsck(FS_NAME, &patient_client())).await?;
     let findings = report.map_err(|failure| failure.message)?.lines.join("\n");
     if findings.to_lowercase().contains("incomplete") {
         return Err(findings);
@@ -151,7 +151,11 @@ pub(super) async fn fsck(world: &World) -> Result<String, String> {
 pub(super) async fn repair(world: &World) -> Result<(), String> {
     let node = world.node(0).ok_or("a node is down")?;
     let answers = patient_client();
-    let repaired = within("the repair", node.repair(FS_NAME, false, None, &answers)).await?;
+    let repaired = within(
+        "the repair",
+        node.damage.repair(FS_NAME, false, None, &answers),
+    )
+    .await?;
     let report = repaired.map_err(|failure| failure.message)?;
     tracing::info!("the repair says: {:?}", report.lines);
     Ok(())

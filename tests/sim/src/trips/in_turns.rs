@@ -49,7 +49,7 @@ async fn trips(
 /// A request of PHP: it locks the file of its session, reads it, and writes it back.
 async fn session(world: &World, kernels: &[Kernel], node: usize) -> fs::Result<()> {
     let kernel = &kernels[node];
-    let (locks, _) = world.node(node).expect("a node").locks();
+    let (locks, _) = world.node(node).expect("a node").base.locks();
     let file = kernel.open("top/session").await?;
     let target = LockTarget {
         object: file.object(),

@@ -1,0 +1,394 @@
+//! `pulsar fsck`: checks a file system in use. With `--repair` it also runs `fs::upkeep::repair`,
+//! and then the collector.
+//!
+//! Invariants:
+//! - It replaces nothing while a copy is missing, since that copy may still be good.
+//! - It destroys no older version of lost metadata, unless the administrator has chosen that.
+//! - It changes things within one epoch only. Moves of copies start epochs, so it waits for them.
+
+pub(super) mod repaired_files;
+pub(super) mod unreadable;
+
+use crate::base::task_locks::lock_collector;
+use crate::base::waits::Wait;
+use crate::base::{Answers, tell};
+use crate::damage::DamageTopic;
+use crate::damage::fsck::repaired_files::RepairedFiles;
+use crate::damage::fsck::unreadable::MirrorsAway;
+use cluster::config::{Config, Member, MemberState};
+use cluster::{BoxFuture, Epoch, FsId};
+use failure::{Context, Failure, Outcome, bail};
+use fs::upkeep::check::Report;
+use fs::{FileSystem, FsError};
+use reports::answer::{Answer, TaskReport};
+use reports::check::repair::{self, RepairLog, repair_into};
+use reports::check::report_of;
+use reports::hurt::{HurtReport, OlderVersions};
+use reports::status::node_name;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between checks of the moves that a repair waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The findings of a check that has reached all mirrors.
+struct Checked {
+    id: FsId,
+    fs: Arc<FileSystem>,
+    /// The epoch at the start of the check.
+    began: Epoch,
+    found: Report,
+    hurt: HurtReport,
+}
+
+impl Checked {
+    async fn report(&self) -> TaskReport {
+        let mut found = self.found.clone();
+        self.hurt.drop_repeats(&mut found);
+        let mut report = report_of(&self.hurt.name, &self.fs, &found).await;
+        self.hurt.add_to(&mut report);
+        report
+    }
+
+    /// The same, after the changes that a repair would make.
+    async fn preview(&self, older: Option<OlderVersions>) -> TaskReport {
+        let mut plan = match older {
+            Some(OlderVersions::Accept) => self.hurt.acceptances("would"),
+            Some(OlderVersions::Discard) => Vec::new(),
+            None => Vec::from_iter(self.hurt.open_choice()),
+        };
+        // Nobody knows what remains to be rebuilt once the older metadata is back.
+        if older != Some(OlderVersions::Accept) || self.hurt.open_choice().is_none() {
+            plan.extend(repair::plan(&self.hurt.name, &self.fs, &self.found).await);
+        }
+
+        let mut report = self.report().await;
+        report.lines.splice(..0, plan);
+        report
+    }
+}
+
+fn failed_repair(name: &str, error: FsError) -> Failure {
+    let why = match error {
+        FsError::Again => "the cluster has changed meanwhile; run it again".into(),
+        error => error.to_string(),
+    };
+    Failure::new(format!("cannot repair {name}: {why}"))
+}
+
+impl DamageTopic {
+    /// Checks a file system in use, without changing anything.
+    pub async fn fsck(&self, name: &str, answers: &Answers) -> Outcome<TaskReport> {
+        let check = async { Ok(self.check_fully(name, answers).await?.report().await) };
+        self.or_check_partly(name, answers, Box::pin(check)).await
+    }
+
+    async fn check_fully(&self, name: &str, answers: &Answers) -> Outcome<Checked> {
+        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let began = self.base.config().epoch;
+        let found = fs
+            .check(&mut tell(answers))
+            .await
+            .context(|| format!("cannot check {name}"))?;
+        // This comes second, because the check may find further lost blocks.
+        let hurt = self.hurt_files(id, name, &fs, answers).await?;
+        Ok(Checked {
+            id,
+            fs,
+            began,
+            found,
+            hurt,
+        })
+    }
+
+    /// Runs a full check, or an incomplete one if mirrors are out of reach.
+    async fn or_check_partly(
+        &self,
+        name: &str,
+        answers: &Answers,
+        full: BoxFuture<'_, Outcome<TaskReport>>,
+    ) -> Outcome<TaskReport> {
+        let check = async {
+            match self.while_in_reach(name, &MirrorsAway::new(), full).await {
+                Ok(report) => report,
+                Err(away) => self.check_partly(name, away, answers).await,
+            }
+        };
+        self.base
+            .explaining(answers, |wait| matches!(wait, Wait::Majority), check)
+            .await
+    }
+
+    /// Repairs a file system in use, and checks it again.
+    pub async fn repair(
+        self: &Arc<Self>,
+        name: &str,
+        dry_run: bool,
+        older: Option<OlderVersions>,
+        answers: &Answers,
+    ) -> Outcome<TaskReport> {
+        let check = Box::pin(self.check_fully(name, answers));
+        if dry_run {
+            let preview = async { Ok(check.await?.preview(older).await) };
+            return self.or_check_partly(name, answers, Box::pin(preview)).await;
+        }
+
+        let check = self
+            .base
+            .explaining(answers, |wait| matches!(wait, Wait::Majority), check);
+        let Ok(checked) = self.while_in_reach(name, &MirrorsAway::new(), check).await else {
+            bail!(
+                "cannot repair {name}: a part of it is out of reach. 'pulsar status' names the \
+                 missing disks, and 'pulsar fsck {name}' the files"
+            );
+        };
+        let checked = checked?;
+        let id = checked.id;
+        let has_work =
+            !checked.found.is_clean() || older.is_some() || !checked.hurt.hurt.unmatched.is_empty();
+        if !has_work && Copies::of(&self.base.config(), id) != Copies::Ready {
+            return Ok(checked.report().await);
+        }
+
+        let (epoch, _lock) = loop {
+            let epoch = self.until_copies_rest(id, name, answers).await?;
+            // The collector would mistake inodes without an entry for lost ones.
+            match lock_collector(&checked.fs, id, name).await {
+                Err(_) if !self.base.config().suspects(id).is_empty() => {
+                    tell(answers)("waiting for the automatic repair", 0, 1)
+                }
+                task_lock => break (epoch, task_lock?),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+
+        Box::pin(self.repair_in_epoch(epoch, name, checked, older, answers)).await
+    }
+
+    /// The caller must hold the collector's lock.
+    async fn repair_in_epoch(
+        &self,
+        epoch: Epoch,
+        name: &str,
+        checked: Checked,
+        older: Option<OlderVersions>,
+        answers: &Answers,
+    ) -> Outcome<TaskReport> {
+        let Checked {
+            id,
+            fs,
+            began,
+            mut found,
+            mut hurt,
+        } = checked;
+        let fs = fs.for_purpose(sld::Purpose::Repair);
+        let failed = |error| failed_repair(name, error);
+        let is_whole = || self.base.config().epoch == epoch;
+        let progress = &mut tell(answers);
+        let mut log = RepairLog::default();
+        let mut files = RepairedFiles::new(self, name, &fs);
+
+        // A copy that has returned since the check may have brought older versions.
+        if began != epoch {
+            hurt = self.hurt_files(id, name, &fs, answers).await?;
+        }
+        if hurt.is_uncertain {
+            return Err(failed(FsError::Again));
+        }
+        if older == Some(OlderVersions::Accept) {
+            files.announce_older(&hurt).await;
+            log.lines = self.accept_older(&fs, &hurt).await?;
+            log.repaired = log.lines.len() as u64;
+            found = fs.check(progress).await.map_err(failed)?;
+        } else if older.is_none()
+            && let Some(choice) = hurt.open_choice()
+        {
+            bail!("{choice}. Nothing was changed");
+        }
+
+        for may_free in [true, false] {
+            found = repair_into(&mut log, name, &fs, found, &is_whole, &mut files, progress)
+                .await
+                .map_err(failed)?;
+            hurt = self.hurt_files(id, name, &fs, answers).await?;
+            if !may_free || !is_whole() {
+                break;
+            }
+            let freed = self
+                .free_untagged(&fs, &hurt, answers)
+                .await
+                .map_err(failed)?;
+            if freed == 0 {
+                break;
+            }
+
+            // If one of them was an inode, its other blocks are leftovers now.
+            log.lines.push(format!(
+                "{name}: {freed} lost blocks that nothing uses were freed"
+            ));
+            log.repaired += freed;
+            found = fs.check(progress).await.map_err(failed)?;
+        }
+
+        if found.has_sound_structures() {
+            self.confirm_repair(id, &fs, began).await?;
+        }
+        hurt.drop_repeats(&mut found);
+        let mut report = log.report(name, &fs, &found).await;
+        hurt.add_to(&mut report);
+        if !answers.is_closed() {
+            files.withdraw().await;
+        }
+        Ok(report)
+    }
+
+    /// Waits for moves of copies, and returns the epoch after them. Refuses if the file system
+    /// lacks a current copy.
+    async fn until_copies_rest(&self, id: FsId, name: &str, answers: &Answers) -> Outcome<Epoch> {
+        let mut note = Some(
+            "the repair waits while the cluster moves copies; 'pulsar balance stop' prevents \
+             further moves",
+        );
+        while !answers.is_closed() {
+            let config = self.base.config();
+            match Copies::of(&config, id) {
+                Copies::Ready => return Ok(config.epoch),
+                Copies::Missing(nodes) => {
+                    bail!(
+                        "{name} has copies that are missing or out of date, on {}. They may still \
+                         have what is damaged here. Repair the file system once 'pulsar status' \
+                         names no problem with them",
+                        nodes.into_iter().collect::<Vec<_>>().join(", ")
+                    );
+                }
+                Copies::Moving => {}
+            }
+
+            if let Some(text) = note.take() {
+                let _ = answers.send(Answer::Note { text: text.into() }).await;
+            }
+
+            // The client gives up on a silent daemon.
+            tell(answers)("waiting for copies to move", 0, 1);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        Err(Failure::new("the command was interrupted"))
+    }
+}
+
+/// Whether the copies allow a repair of a file system.
+#[derive(Debug, PartialEq, Eq)]
+enum Copies {
+    Ready,
+    /// The file system has all its copies, but the cluster makes further ones, or is about to.
+    Moving,
+    /// These nodes have copies that are out of date or out of reach.
+    Missing(BTreeSet<String>),
+}
+
+impl Copies {
+    fn of(config: &Config, fs: FsId) -> Copies {
+        let is_good = |copy: &Member| copy.state == MemberState::InSync && config.serves(copy.disk);
+        let mut missing = BTreeSet::new();
+        let mut is_moving = false;
+        for mirror in config.mirrors.values() {
+            let wanted = config
+                .filesystems
+                .get(&mirror.fs)
+                .map_or(0, |fs| usize::from(fs.copies));
+            let is_full = config.count_copies(mirror, is_good) >= wanted;
+            for copy in mirror.members.iter().filter(|copy| !is_good(copy)) {
+                match copy.state {
+                    // The target of a move has only what the other copies gave it.
+                    MemberState::Syncing { since: Epoch(0) } if is_full => is_moving = true,
+                    MemberState::Stale { since: Epoch(0) } if is_full => {}
+                    _ if mirror.fs == fs => missing.extend(
+                        config
+                            .node_of(copy.disk)
+                            .map(|node| node_name(config, node)),
+                    ),
+                    _ => {}
+                }
+            }
+        }
+
+        if !missing.is_empty() {
+            Copies::Missing(missing)
+        } else if is_moving || will_balance(config) {
+            Copies::Moving
+        } else {
+            Copies::Ready
+        }
+    }
+}
+
+/// Whether the balancing has another step. Between two moves, it pauses until the disks have
+/// cleared the vacated space.
+fn will_balance(config: &Config) -> bool {
+    // Nothing balances beside an absent copy, and the planner's next drop may wait for its return.
+    let mut copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
+    if copies.any(|copy| matches!(copy.state, MemberState::Stale { .. })) {
+        return false;
+    }
+
+    let mut cleared = config.clone();
+    for disk in cleared.disks.values_mut() {
+        disk.waste.clear();
+    }
+    cluster::planner::next_change(&cleared).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::{DiskId, MirrorId};
+    use reports::testing::three;
+
+    /// Judges a cluster whose first mirror has copies in these states, on n1, n2 and n3.
+    fn with(states: &[MemberState]) -> Copies {
+        let mut config = three();
+        let copies = states.iter().zip(1..).map(|(state, disk)| Member {
+            disk: DiskId(disk),
+            map: cluster::config::CopyMap::contiguous(0),
+            state: *state,
+        });
+        config.mirrors.get_mut(&MirrorId(1)).unwrap().members = copies.collect();
+        Copies::of(&config, FsId(1))
+    }
+
+    #[test]
+    fn a_move_only_delays_a_repair() {
+        let good = MemberState::InSync;
+        assert_eq!(with(&[good, good]), Copies::Ready);
+        assert_eq!(
+            with(&[good, good, MemberState::Syncing { since: Epoch(0) }]),
+            Copies::Moving
+        );
+        assert_eq!(
+            with(&[good, good, good]),
+            Copies::Moving,
+            "the cluster drops one of them next"
+        );
+        assert_eq!(
+            with(&[good, good, MemberState::Stale { since: Epoch(0) }]),
+            Copies::Ready,
+            "this move has stalled"
+        );
+    }
+
+    #[test]
+    fn a_missing_copy_prevents_a_repair() {
+        let good = MemberState::InSync;
+        let on = |node: &str| Copies::Missing([node.into()].into());
+        assert_eq!(
+            with(&[good, MemberState::Syncing { since: Epoch(0) }]),
+            on("n2")
+        );
+        assert_eq!(
+            with(&[good, good, MemberState::Stale { since: Epoch(3) }]),
+            on("n3")
+        );
+    }
+}

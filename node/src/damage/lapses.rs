@@ -1,0 +1,66 @@
+//! Narrows the lapses that begin in the middle of an epoch.
+//!
+//! A healthy cluster stays in one epoch for months. So after a disk has returned from an image, the
+//! epoch cannot tell the snapshots before the image from those after it, and all of them lapse. The
+//! running node with the lowest id then looks for the last write on that disk.
+//!
+//! Excludes: the record of the lapses (`cluster`), and the repair (`reverts`).
+
+use crate::damage::DamageTopic;
+use cluster::config::{Lapse, SnapshotCommand};
+use cluster::{FsId, Layer, VecSet};
+use failure::{Context, Outcome};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The interval between two looks at the configuration.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a search has failed.
+const PAUSE: Duration = Duration::from_secs(10);
+
+impl DamageTopic {
+    /// Narrows lapses until the node stops.
+    pub(crate) async fn narrow_lapses(self: Arc<Self>) {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let view = self.base.cluster().view().borrow().clone();
+            let is_first = view.config.up().first() == Some(&view.me);
+            if !view.member || view.recovered != Layer::Fs || !is_first {
+                continue;
+            }
+
+            for (id, info) in &view.config.filesystems {
+                let lapses = &view.config.snapshots_of(*id).lapses.all;
+                if let Err(failure) = self.narrow_first(*id, &info.name, lapses).await {
+                    tracing::warn!("{failure}");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Narrows the lapses of one disk, if any need that.
+    async fn narrow_first(self: &Arc<Self>, id: FsId, name: &str, all: &[Lapse]) -> Outcome<()> {
+        let open = |lapse: &Lapse| Some((lapse.disk, lapse.stopped_in?));
+        let Some((disk, stopped_in)) = all.iter().find_map(open) else {
+            return Ok(());
+        };
+        let mut mirrors = VecSet::new();
+        for lapse in all {
+            if open(lapse) == Some((disk, stopped_in)) {
+                mirrors.extend(&lapse.mirrors);
+            }
+        }
+
+        let (_, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let counter = fs.last_counter_in(&mirrors, stopped_in).await;
+        let what = || format!("cannot find the last write of {name} on {disk}");
+        let command = SnapshotCommand::NarrowLapses {
+            disk,
+            stopped_in,
+            counter: counter.context(what)?,
+        };
+        self.snapshots.change_snapshots(id, command).await
+    }
+}

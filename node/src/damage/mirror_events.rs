@@ -1,0 +1,218 @@
+//! Turns reports of the mirror layer into events for administrators. Thousands of damaged blocks
+//! may be reported at once. So the reports of about a second become one event for each disk.
+//!
+//! Excludes: blocks without a good copy (`lost_blocks`).
+
+use crate::damage::DamageTopic;
+use cluster::{BlockNo, Config, DiskId, VecMap};
+use mirror::MirrorEvent;
+use reports::events::{Kind, News, space_text};
+use reports::resyncs::Resyncs;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+
+/// How long reports of damage are collected.
+const BURST: Duration = Duration::from_secs(1);
+
+/// One burst of damage reports.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Burst {
+    /// For each disk: how many blocks were repaired there, and the first of them.
+    repaired: VecMap<DiskId, (u64, BlockNo, String)>,
+}
+
+impl Burst {
+    /// Adds a report of damage. Returns any other report.
+    fn add(&mut self, report: MirrorEvent) -> Option<MirrorEvent> {
+        match report {
+            MirrorEvent::Repaired { block, disk, what } => {
+                self.repaired.entry(disk).or_insert((0, block, what)).0 += 1
+            }
+            other => return Some(other),
+        }
+        None
+    }
+
+    fn is_empty(&self) -> bool {
+        self.repaired.is_empty()
+    }
+
+    fn repairs(&self) -> Vec<News> {
+        let say = |(disk, (count, block, what)): (&DiskId, &(u64, BlockNo, String))| {
+            let text = match count {
+                1 => format!(
+                    "block {block} on disk {disk} was damaged ({what}); repaired from another copy"
+                ),
+                _ => format!(
+                    "{count} damaged blocks on disk {disk} were repaired from other copies; the \
+                     first was {block} ({what})"
+                ),
+            };
+            (Kind::Repair, true, text)
+        };
+        self.repaired.iter().map(say).collect()
+    }
+}
+
+/// Handles the reports of a node's mirror layer until it ends.
+pub(crate) async fn follow(topic: Weak<DamageTopic>, mut reports: Receiver<MirrorEvent>) {
+    let mut burst = Burst::default();
+    let mut resyncs = Resyncs::default();
+    loop {
+        let next = if burst.is_empty() {
+            Ok(reports.recv().await)
+        } else {
+            collect(&mut reports, &mut burst).await
+        };
+        let Some(topic) = topic.upgrade() else { return };
+        match next {
+            Ok(Ok(report)) => {
+                if let MirrorEvent::ScrubFinished { report } = &report
+                    && report.unrepaired == 0
+                {
+                    topic.recheck_own_copies();
+                }
+                let resync = resyncs.add(&report, &topic.base.config(), topic.base.cluster().now());
+                if let Some((kind, bad, text)) = burst
+                    .add(report)
+                    .and_then(|report| tell(&report, &topic.base.config()))
+                    .or(resync)
+                {
+                    topic.base.events().add(kind, bad, text);
+                }
+            }
+            Ok(Err(RecvError::Lagged(lost))) => {
+                let text = format!(
+                    "{lost} reports of the mirror layer were dropped because they came too fast"
+                );
+                topic.base.events().add(Kind::Repair, true, text);
+            }
+            Ok(Err(RecvError::Closed)) => return,
+            Err(BurstIsOver) => {
+                let burst = std::mem::take(&mut burst);
+                for (kind, bad, text) in burst.repairs() {
+                    topic.base.events().add(kind, bad, text);
+                }
+            }
+        }
+    }
+}
+
+struct BurstIsOver;
+
+/// Collects reports of damage until the burst has ended, or another kind of report comes.
+async fn collect(
+    reports: &mut Receiver<MirrorEvent>,
+    burst: &mut Burst,
+) -> Result<Result<MirrorEvent, RecvError>, BurstIsOver> {
+    let more = async {
+        loop {
+            if let Some(other) = burst.add(reports.recv().await?) {
+                return Ok(other);
+            }
+        }
+    };
+    tokio::time::timeout(BURST, more)
+        .await
+        .map_err(|_| BurstIsOver)
+}
+
+/// Makes an event from any report that is not about damage or a resync.
+fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
+    match report {
+        MirrorEvent::Repaired { .. }
+        | MirrorEvent::ResyncStarted { .. }
+        | MirrorEvent::ResyncProgress { .. }
+        | MirrorEvent::ResyncFinished { .. } => None,
+        MirrorEvent::Worn { disk, blocks } => {
+            let text = format!(
+                "disk {disk} cannot read {blocks} of its blocks even after their repair; replace it"
+            );
+            Some((Kind::Repair, true, text))
+        }
+        MirrorEvent::TagsLost { disk, blocks, why } => {
+            let text = format!(
+                "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); the cluster \
+                 repairs them if another copy has them"
+            );
+            Some((Kind::Repair, true, text))
+        }
+        MirrorEvent::DiskBehind { disk, .. } => {
+            let text = format!(
+                "disk {disk} holds old data (restored from a backup or a snapshot, or damaged); \
+                 the cluster updates its copies, and does not use them until that is done"
+            );
+            Some((Kind::Repair, true, text))
+        }
+        MirrorEvent::WrongPointer {
+            block,
+            owner,
+            blocks,
+        } => {
+            let owner = config.inode_number(*owner);
+            let text = format!(
+                "the disks have refused to change {blocks} block(s): inode {owner} points to \
+                 {block}, which it does not own; run 'pulsar fsck NAME --repair'"
+            );
+            Some((Kind::Lost, true, text))
+        }
+        MirrorEvent::DiskFaulted { disk, why } => {
+            Some((Kind::DiskFault, true, format!("disk {disk} failed: {why}")))
+        }
+        MirrorEvent::DiskSpace { disk, lacks } => {
+            let text = space_text(&format!("disk {disk}"), lacks.as_deref());
+            Some((Kind::Space, lacks.is_some(), text))
+        }
+        MirrorEvent::DiskSilent { disk, silent: true } => {
+            let text = format!(
+                "disk {disk} does not respond; the cluster continues without it, and uses it \
+                 again once it responds"
+            );
+            Some((Kind::DiskFault, true, text))
+        }
+        MirrorEvent::DiskSilent {
+            disk,
+            silent: false,
+        } => {
+            let text = format!("disk {disk} responds again");
+            Some((Kind::DiskAdded, false, text))
+        }
+        MirrorEvent::ScrubFinished { report } => {
+            let text = format!(
+                "scrub of this node's disks: {} blocks read, {} copies repaired, {} damaged \
+                 or not verified",
+                report.checked, report.repaired, report.unrepaired
+            );
+            Some((Kind::Task, report.unrepaired > 0, text))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::MirrorId;
+
+    #[test]
+    fn repairs_of_one_burst_are_counted() {
+        let mut burst = Burst::default();
+        let repaired = |disk, index| MirrorEvent::Repaired {
+            block: BlockNo::new(MirrorId(1), index),
+            disk: DiskId(disk),
+            what: "bad".into(),
+        };
+        assert!(
+            (0..500).all(|i| burst.add(repaired(1, i)).is_none())
+                && burst.add(repaired(2, 7)).is_none()
+        );
+
+        let texts: Vec<String> = burst.repairs().into_iter().map(|(.., text)| text).collect();
+        assert!(
+            texts.len() == 2 && texts[0].starts_with("500 damaged blocks on disk d1"),
+            "{texts:?}"
+        );
+        assert!(texts[1].contains("on disk d2 was damaged"));
+    }
+}

@@ -1,0 +1,308 @@
+//! Repairs a file system by itself after `--accept-loss` or a rollback has reverted some of its
+//! mirrors.
+//!
+//! The running node with the lowest id does this for the cluster. The repair removes the pointers
+//! to blocks that the loss has made free. Programs may then allocate in these mirrors again.
+//!
+//! Invariants:
+//! - It frees nothing. The collector follows once an administrator has acknowledged the loss.
+//! - Damage that outlasts two attempts keeps no mirror closed, or programs could wait for ever. The
+//!   disks refuse its pointers.
+//! - It replaces nothing while a copy is away that may still be good. It does not wait for copies
+//!   that are made anew.
+
+use crate::base::task_locks::lock_collector;
+use crate::base::{Lives, lives_of};
+use crate::damage::DamageTopic;
+use crate::damage::lost_writes::{find_paths, loss_now};
+use cluster::config::{Command, Config, PoolCommand, SnapshotCommand};
+use cluster::{Epoch, FsId, Layer, VecMap};
+use failure::{Context, Failure, Outcome};
+use fs::upkeep::check::{Problem, Report, cause};
+use fs::{FileSystem, Ino};
+use reports::check::place_of;
+use reports::events::Kind;
+use reports::losses::Cause;
+use reports::status::reverted::{awaited, cause_of};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The interval between two looks at the configuration.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The first pause after a repair has failed. Each further failure doubles it.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The longest pause after a repair has failed.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// How long the nodes may take to flush before a repair.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(60);
+/// The maximum number of changed files that get an event.
+const NAMED_MAX: usize = 100;
+
+/// Whether a check may have left a pointer to a free block.
+fn may_dangle(found: &Report) -> bool {
+    // A repair moves the bounds and counters of leaves. Abandoned names and blocks can then look
+    // like those of a torn split, and a second attempt would bring them back.
+    let is_harmless = |problem: &Problem| {
+        matches!(
+            problem,
+            Problem::CutOff | Problem::SubdirsTooFew | Problem::TornSplit
+        )
+    };
+    found
+        .issues
+        .iter()
+        .filter(|issue| issue.is_damage() && is_harmless(&issue.problem))
+        .count() as u64
+        != found.damage - found.lost_tags
+}
+
+impl DamageTopic {
+    /// Repairs reverted file systems until the node stops.
+    pub(crate) async fn repair_reverted(self: Arc<Self>) {
+        let mut pauses = VecMap::<FsId, (Duration, Instant)>::new();
+        let mut listed = VecMap::<FsId, BTreeSet<Ino>>::new();
+        let mut known = Lives::new();
+        let mut recorded = Epoch(0);
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let view = self.base.cluster().view().borrow().clone();
+            let config = &view.config;
+            let before = std::mem::replace(&mut known, lives_of(&view.config));
+            pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
+            listed.retain(|fs, _| pauses.contains_key(fs));
+            self.repair_errors
+                .lock()
+                .retain(|fs, _| pauses.contains_key(fs));
+            if !(view.member
+                && view.recovered == Layer::Fs
+                && config.up().first() == Some(&view.me))
+            {
+                continue;
+            }
+
+            self.record_rollbacks(config, recorded);
+            recorded = config.epoch;
+
+            for (id, info) in config
+                .filesystems
+                .iter()
+                .filter(|(id, _)| !config.suspects(**id).is_empty())
+            {
+                if !awaited(config, *id).is_empty()
+                    || pauses.get(id).is_some_and(|(_, end)| Instant::now() < *end)
+                {
+                    continue;
+                }
+
+                let is_repeated = pauses.contains_key(id);
+                let listed = listed.entry(*id).or_default();
+                let repair = self.repair_once(config, *id, &info.name, is_repeated, listed);
+                if let Err(failure) = repair.await {
+                    // A further revert has ended the repair, so the next one is a first attempt.
+                    if self.base.config().last_revert(*id).abandons(config.epoch) {
+                        pauses.remove(id);
+                        continue;
+                    }
+                    if is_repeated {
+                        self.repair_errors.lock().insert(*id, failure.to_string());
+                    }
+
+                    let pause = pauses
+                        .get(id)
+                        .map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(*last * 2));
+                    pauses.insert(*id, (pause, Instant::now() + pause));
+                    let text = format!(
+                        "{failure}; the next attempt follows in {}",
+                        humantime::format_duration(pause)
+                    );
+                    self.base.events().add(Kind::Task, true, text);
+                }
+            }
+        }
+    }
+
+    /// Gives each file system a loss that a rollback has reverted after this epoch. No command has
+    /// done that, and the repair may have to wait for long.
+    fn record_rollbacks(&self, config: &Config, after: Epoch) {
+        let reverts = &config.safeguards.unacknowledged;
+        let is_new = |mirror| reverts.get(mirror).is_some_and(|epoch| *epoch > after);
+        for (id, fs) in &config.filesystems {
+            let awaits_repair = config.is_rolled_back(*id) && !config.suspects(*id).is_empty();
+            if awaits_repair && fs.mirrors.iter().any(is_new) {
+                self.add_loss(loss_now(self, Cause::RolledBack, &fs.name, &[]));
+            }
+        }
+    }
+
+    /// `listed` has the inodes that earlier attempts have added to the losses.
+    async fn repair_once(
+        self: &Arc<Self>,
+        config: &Config,
+        id: FsId,
+        name: &str,
+        is_repeated: bool,
+        listed: &mut BTreeSet<Ino>,
+    ) -> Outcome<()> {
+        let what = || format!("the automatic repair of {name} has failed");
+        let fs = self
+            .mounts
+            .filesystem_until_revert(name)
+            .await?
+            .1
+            .for_purpose(sld::Purpose::Repair);
+        let _lock = lock_collector(&fs, id, name).await?;
+        if self.base.config().suspects(id).is_empty() {
+            return Ok(());
+        }
+
+        self.base.events().add(
+            Kind::Task,
+            false,
+            format!("the automatic repair of {name} has begun"),
+        );
+
+        // The check reads the disks, and would miss a wrong pointer in the memory of another node.
+        timeout(FLUSH_TIME_MAX, self.mounts.write_back_everywhere())
+            .await
+            .context(what)?;
+
+        // A node that has come or gone may have undone steps of the repair.
+        let is_whole = || {
+            let now = self.base.config();
+            lives_of(&now) == lives_of(config) && awaited(&now, id).is_empty()
+        };
+        let found = fs.check(&mut |_, _, _| {}).await.context(what)?;
+        let spared = self.spare_older_metadata(id, name, &fs).await?;
+
+        // An administrator who has acknowledged the revert already has not seen these files.
+        let mut announce = |inodes: BTreeSet<Ino>| {
+            let new = Vec::from_iter(inodes.into_iter().filter(|ino| listed.insert(*ino)));
+            if !new.is_empty()
+                && let Some(loss) = self.add_loss(loss_now(self, cause_of(config, id), name, &new))
+            {
+                self.base.spawn(find_paths(self.clone(), loss));
+            }
+        };
+        let (tried, found) = fs
+            .repair_except(spared, found, &is_whole, &mut announce, &mut |_, _, _| {})
+            .await
+            .context(what)?;
+        for (number, (ino, change, result)) in tried.iter().enumerate() {
+            let outcome = result.as_ref().map_or_else(
+                |error| format!("failed ({})", cause(error)),
+                |()| "done".into(),
+            );
+            let text = format!("{name}: {}: {outcome}: {change}", place_of(&fs, *ino).await);
+            if number < NAMED_MAX {
+                self.base.events().add(Kind::Lost, true, text)
+            } else {
+                tracing::warn!("{text}")
+            }
+        }
+
+        announce(tried.iter().map(|(ino, ..)| *ino).collect());
+
+        if may_dangle(&found) {
+            let text = format!(
+                "the automatic repair of {name} has left damage, which 'pulsar fsck {name}' lists"
+            );
+            if !is_repeated {
+                return Err(Failure::new(text));
+            }
+            self.base.events().add(Kind::Lost, true, text);
+        }
+
+        self.confirm_repair(id, &fs, config.epoch).await?;
+        let text = format!(
+            "the automatic repair of {name} has ended with {} changes; files without a name go to \
+             lost+found after 'pulsar losses ack'",
+            tried.len()
+        );
+        self.base.events().add(Kind::Task, false, text);
+        Ok(())
+    }
+
+    /// Reports and returns the inodes whose older versions only an administrator may give up.
+    async fn spare_older_metadata(
+        &self,
+        id: FsId,
+        name: &str,
+        fs: &FileSystem,
+    ) -> Outcome<BTreeSet<Ino>> {
+        let (unheard, _) = tokio::sync::mpsc::channel(1);
+        let report = self.hurt_files(id, name, fs, &unheard).await?;
+        if report.is_uncertain {
+            return Err(Failure::new(format!(
+                "the automatic repair of {name} cannot reach all copies of its lost blocks"
+            )));
+        }
+        if let Some(choice) = report.open_choice() {
+            self.base.events().add(Kind::Lost, true, choice);
+        }
+        Ok(report.hurt.with_older_metadata)
+    }
+
+    /// Calls for a count. Switches the quotas off if the file system has gone back to a time
+    /// without them.
+    async fn repair_quotas(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
+        let what = || "cannot read the quotas".to_owned();
+        let vanished = fs.vanished_quota_file().await.context(what)?;
+        let Some(file) = vanished else {
+            fs.distrust_accounts().await;
+            return Ok(());
+        };
+
+        self.base.until_member().await?;
+        self.snapshots.delete_counts(id).await?;
+        self.snapshots
+            .change_snapshots(id, SnapshotCommand::ForgetQuotaFile(file.0))
+            .await?;
+        if let Some(info) = self.base.config().filesystems.get(&id) {
+            let text = format!(
+                "{} has gone back to a time without quotas; set them again with 'pulsar quota set'",
+                info.name
+            );
+            self.base.events().add(Kind::Lost, true, text);
+        }
+        Ok(())
+    }
+
+    /// Opens the suspect mirrors of a file system, after a repair that began in this epoch.
+    pub(crate) async fn confirm_repair(
+        &self,
+        id: FsId,
+        fs: &FileSystem,
+        began: Epoch,
+    ) -> Outcome<()> {
+        if self.base.config().suspects(id).is_empty() {
+            return Ok(());
+        }
+        self.repair_quotas(id, fs).await?;
+        self.base
+            .propose(Command::Pool(PoolCommand::Repaired(id, began)))
+            .await
+            .map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fs::upkeep::check::Issue;
+
+    #[test]
+    fn a_torn_split_needs_no_second_attempt() {
+        let report_with = |problem| Report {
+            issues: vec![Issue {
+                ino: Ino(1),
+                problem,
+            }],
+            damage: 1,
+            ..Report::default()
+        };
+        assert!(!may_dangle(&report_with(Problem::TornSplit)));
+        assert!(may_dangle(&report_with(Problem::Mended)));
+    }
+}

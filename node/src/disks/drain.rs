@@ -1,0 +1,98 @@
+//! `node drain` and `disk drain`.
+
+use crate::base::{Answers, find_node};
+use crate::disks::DiskTopic;
+use crate::redundancy::How;
+use cluster::config::{Command, Drainee, PoolCommand};
+use cluster::{Config, DiskId};
+use failure::Outcome;
+use reports::answer::DrainTarget;
+use reports::events::Kind;
+use reports::status::node_name;
+use std::sync::Arc;
+
+impl DiskTopic {
+    /// Empties a node or a disk that stays in the cluster, or ends that.
+    pub async fn drain(
+        self: &Arc<Self>,
+        target: &DrainTarget,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        self.base.until_member().await?;
+        let config = self.base.config();
+        let (drainee, kind, name) = match target {
+            DrainTarget::Node(name) => find_node(&config, name)
+                .map(|(id, node)| (Drainee::Node(id), "node", node.name.clone()))?,
+            DrainTarget::Disk(disk) => (
+                Drainee::Disk(DiskId(*disk)),
+                "disk",
+                DiskId(*disk).to_string(),
+            ),
+        };
+
+        if self
+            .redundancy
+            .change(
+                Command::Pool(PoolCommand::Drain(drainee, !how.cancel)),
+                how,
+                answers,
+            )
+            .await?
+            .is_none()
+        {
+            return Ok("nothing was changed".into());
+        }
+
+        let event = if how.cancel {
+            "no longer drains"
+        } else {
+            "drains"
+        };
+        self.base.events().add(
+            Kind::Task,
+            false,
+            format!("the cluster {event} {kind} {name}"),
+        );
+
+        if !how.cancel {
+            let drains = |config: &Config| config.has_drain(drainee);
+            let is_empty = |config: &Config| config.is_vacant(drainee);
+            self.redundancy
+                .follow_exit(
+                    drainee,
+                    &format!("the drain of {name}"),
+                    answers,
+                    drains,
+                    is_empty,
+                )
+                .await?;
+
+            return Ok(format!(
+                "{name} is empty, and stays in the cluster; 'pulsar {kind} drain {name} --cancel' \
+                 uses it again"
+            ));
+        }
+
+        let node = if let Drainee::Disk(disk) = drainee {
+            config.node_of(disk)
+        } else {
+            None
+        };
+        Ok(
+            match node
+                .filter(|node| config.has_drain(Drainee::Node(*node)))
+                .map(|node| node_name(&config, node))
+            {
+                Some(node) => format!(
+                    "{name} stays drained with its node; 'pulsar node drain {node} --cancel' ends \
+                     that"
+                ),
+                None => format!(
+                    "{name} takes copies again; copies move there if other disks are much fuller \
+                     ('pulsar balance')"
+                ),
+            },
+        )
+    }
+}

@@ -1,0 +1,103 @@
+//! Collects what the status page shows of all nodes: their load, the used space, and their mounts.
+
+use crate::base::questions::{LoadReply, PEERS_TIME_MAX};
+use crate::health::HealthTopic;
+use cluster::shell::meter::Reading;
+use cluster::{NodeId, VecMap};
+use reports::answer::{Waits, Work};
+use reports::status::facts::NodeFacts;
+use reports::status::{self, SCHEMA_VERSION};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a sample waits for the other nodes.
+const COUNTERS_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// What the programs of one node have done since its daemon started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadCounters {
+    /// The time since the daemon started.
+    pub uptime_ms: u64,
+    /// The bytes read, without those that the kernel had in its cache.
+    pub read_bytes: u64,
+    /// The bytes written.
+    pub written_bytes: u64,
+    /// The durations of the calls of `fsync`.
+    pub fsyncs: Reading,
+}
+
+impl HealthTopic {
+    pub(crate) fn own_load(&self) -> LoadCounters {
+        LoadCounters {
+            uptime_ms: u64::try_from(self.base.uptime().as_millis()).unwrap_or(u64::MAX),
+            read_bytes: fs::meters::READ.read().bytes,
+            written_bytes: fs::meters::WRITE.read().bytes,
+            fsyncs: fs::meters::FSYNC.read(),
+        }
+    }
+
+    /// The counters of the nodes that answer. `None` if this node cannot know the load of the
+    /// cluster, because it is outside the majority.
+    pub async fn load_of_all(&self) -> Option<VecMap<NodeId, LoadCounters>> {
+        let config = self.base.config();
+        if !self.base.is_in_majority() {
+            return None;
+        }
+
+        let me = self.base.cluster.local();
+        let mut others = Vec::from_iter(config.up());
+        others.retain(|node| *node != me);
+        let own = (me, self.own_load());
+        let replies = self
+            .base
+            .ask_within::<LoadReply>(&others, (), COUNTERS_TIME_MAX);
+        let replies = replies.await.into_iter();
+        let counters = replies.map(|(node, reply)| (node, reply.load));
+        Some(counters.chain([own]).collect())
+    }
+
+    /// Counts this node's work since its daemon started, and the waits of nodes for each other.
+    pub async fn work(&self) -> Work {
+        let config = self.base.config();
+        let mut waits: BTreeMap<(u32, u32), u64> = BTreeMap::new();
+        let nodes: Vec<NodeId> = config.up().into_iter().collect();
+        let facts = self
+            .base
+            .ask_within::<NodeFacts>(&nodes, (), PEERS_TIME_MAX)
+            .await;
+        let asked: Vec<u32> = facts.keys().map(|node| node.0).collect();
+        for (waiter, holder, times) in facts.into_values().flat_map(|known| known.health.waits) {
+            *waits.entry((waiter, holder)).or_default() += times;
+        }
+
+        let name = |node: u32| status::node_name(&config, NodeId(node));
+        let waits = waits.into_iter().map(|((node, held), times)| Waits {
+            node: name(node),
+            held_by: name(held),
+            times,
+        });
+        let layers = [
+            fs::meters::ALL,
+            sld::meters::ALL,
+            sld::meters::cache::ALL,
+            sld::meters::events::ALL,
+            mirror::meters::ALL,
+            mirror::meters::disks::ALL,
+        ];
+        Work {
+            schema_version: SCHEMA_VERSION,
+            node: name(self.base.cluster.local().0),
+            uptime_ms: u64::try_from(self.base.uptime().as_millis()).unwrap_or(u64::MAX),
+            meters: layers
+                .iter()
+                .chain([&cluster::shell::meters::ALL])
+                .flat_map(|all| all.iter())
+                .map(|m| m.read())
+                .collect(),
+            waits: waits.collect(),
+            asked: asked.into_iter().map(name).collect(),
+            tallies: cluster::shell::tally::read_all(),
+        }
+    }
+}

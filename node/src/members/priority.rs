@@ -1,0 +1,34 @@
+//! `pulsar priority`: the side that busy disks and links favour.
+
+use crate::members::MemberTopic;
+use cluster::config::{Command, PoolCommand, Priority};
+use failure::Outcome;
+
+impl MemberTopic {
+    /// Changes the priority on all nodes if `new` has one, and describes it.
+    ///
+    /// # Errors
+    /// If the cluster has no majority.
+    pub async fn priority(&self, new: Option<Priority>) -> Outcome<&'static str> {
+        if let Some(new) = new {
+            self.base.until_member().await?;
+            self.base
+                .propose(Command::Pool(PoolCommand::SetPriority(new)))
+                .await?;
+        }
+
+        Ok(
+            match new.unwrap_or(self.base.config().background.priority) {
+                Priority::Programs => {
+                    "programs: a resync keeps 10 % of a busy disk's time, and a scrub 3 %"
+                }
+                Priority::Balanced => {
+                    "balanced: a resync keeps 33 % of a busy disk's time, and a scrub 10 %"
+                }
+                Priority::Background => {
+                    "background: a resync keeps 75 % of a busy disk's time, and a scrub 45 %"
+                }
+            },
+        )
+    }
+}

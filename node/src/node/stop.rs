@@ -1,0 +1,85 @@
+//! The steps of a clean stop: all nodes flush, this one releases its tokens, and closes its disks.
+
+use crate::node::Node;
+use std::time::Duration;
+
+/// A node that has had no lease for this many checks in a row counts as cut off.
+const LONELY_POLLS: u32 = 10;
+/// How long a stopping node waits for all nodes to flush.
+const LEAVING_MAX: Duration = Duration::from_secs(8);
+
+/// How often the daemon checks whether it can flush.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node that stops waits until its disks carry the configuration.
+const CONFIG_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long it waits for the state directory to take its timers.
+const TIMERS_TIME_MAX: Duration = Duration::from_secs(2);
+
+impl Node {
+    /// Flushes the writes of all nodes. Call this once local writes have stopped. If all nodes stop
+    /// together, the last ones have no majority left to flush to.
+    pub async fn take_leave(&self) {
+        self.mounts.finish_end();
+        let alone = async {
+            // Without a majority nothing can be made durable, so there is no point in waiting for
+            // others.
+            let mut polls = 0;
+            while polls < LONELY_POLLS {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                polls = if self.base.cluster.lease_valid() {
+                    0
+                } else {
+                    polls + 1
+                };
+            }
+        };
+
+        let done = tokio::select! {
+            biased;
+            _ = async { tokio::join!(self.space.close_accounts(), self.mounts.write_back_everywhere()) } => true,
+            () = tokio::time::sleep(LEAVING_MAX) => false,
+            () = alone => false,
+        };
+        if !done {
+            tracing::warn!("not every node flushed its data before this node stopped");
+        }
+    }
+
+    /// Stops the tasks that were started here. They would otherwise keep the node alive.
+    pub fn halt(&self) {
+        self.base.abort_tasks();
+        self.space.stop_collector();
+        self.mounts.close_all();
+    }
+
+    /// Stops the tasks, makes writes durable, and releases this node's tokens. It needs the other
+    /// nodes.
+    pub async fn flush(&self) {
+        self.halt();
+        if let Err(e) = self.base.sld.shutdown().await {
+            tracing::warn!("the shutdown was not clean: {e}");
+        }
+    }
+
+    /// Closes this node's disks, with every block at its home and the newest configuration on each.
+    /// It also saves the timers, and needs no other node.
+    pub async fn close_disks(&self) {
+        if tokio::time::timeout(
+            CONFIG_TIME_MAX,
+            self.base.mirror.until_config_is_on_own_disks(),
+        )
+        .await
+        .is_err()
+        {
+            tracing::warn!("writing the configuration to a disk took too long");
+        }
+        self.base.mirror.shutdown().await;
+
+        if tokio::time::timeout(TIMERS_TIME_MAX, self.base.save_timers())
+            .await
+            .is_err()
+        {
+            tracing::warn!("saving the timers took too long, so grace times may end late");
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! `pulsar balance`: spreads the copies evenly over the disks.
+
+use crate::redundancy::RedundancyTopic;
+use crate::space::filesystems::changing_disks;
+use cluster::config::{Command, Config, MemberState, PoolCommand};
+use cluster::planner;
+use failure::Outcome;
+use reports::answer::TaskAction;
+use reports::consequences::effects_on_copies;
+
+impl RedundancyTopic {
+    /// Stops or continues the balancing, if the action says so.
+    pub async fn balance(&self, action: TaskAction) -> Outcome<()> {
+        self.base.until_member().await?;
+        if action != TaskAction::Status {
+            self.base
+                .propose(Command::Pool(PoolCommand::StopBalance(
+                    action == TaskAction::Stop,
+                )))
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Describes the moves that the balancing has yet to make. This takes long in a large cluster.
+pub fn describe_balance(mut config: Config) -> String {
+    let balanced = planner::balanced(&config);
+    for mirror in config.mirrors.values_mut() {
+        mirror
+            .members
+            .retain(|copy| !matches!(copy.state, MemberState::Syncing { .. }));
+    }
+
+    let state = if config.pool.is_stopped {
+        "balancing is stopped; 'pulsar balance start' continues it"
+    } else if !balanced.is_at_rest() {
+        return "balancing waits for other nodes or moves; see 'pulsar status'".into();
+    } else if balanced.mirrors == config.mirrors {
+        "the nodes and their disks are in balance"
+    } else {
+        "balancing runs, and every block keeps all its copies meanwhile"
+    };
+    [
+        vec![state.into()],
+        effects_on_copies(&config, &balanced),
+        changing_disks(&config, &balanced),
+    ]
+    .concat()
+    .join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::{DiskId, FsId};
+    use reports::testing::three;
+
+    #[test]
+    fn balancing_announces_no_revert() {
+        let mut config = three();
+        for (id, mirror) in &mut config.mirrors {
+            for (copy, disk) in mirror.members.iter_mut().zip([DiskId(1), DiskId(2)]) {
+                copy.disk = disk;
+                copy.map =
+                    cluster::config::CopyMap::contiguous(u64::from((id.0 - 1) * mirror.blocks));
+            }
+        }
+        config.pool.limits.insert(FsId(1), None);
+        config.pool.is_stopped = true;
+
+        let text = describe_balance(config);
+        assert!(text.contains("new copies on n3"), "{text}");
+        assert!(!text.contains("reverts"), "{text}");
+    }
+}

@@ -1,0 +1,157 @@
+//! Carries out an administrator's change. It tries the command on a copy of the configuration
+//! first. That shows what the command will move and what is at risk, and a refused command changes
+//! nothing.
+
+use crate::base::{Answers, in_full};
+use crate::damage::loss_now;
+use crate::redundancy::RedundancyTopic;
+use cluster::config::{Command, Config};
+use cluster::planner::{self, Preview};
+use cluster::{MirrorId, VecSet};
+use failure::{Failure, Outcome};
+use reports::answer::Answer;
+use reports::consequences::{consequences, lingering_stand_ins, reverted};
+use reports::losses::Cause;
+use reports::outdated_copies;
+use reports::rules::departures;
+use reports::rules::sole_copies::keeping_sole_copies;
+use reports::size::human;
+use reports::status::classes::part_name;
+use reports::status::{BLOCK, drops};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a command waits for the classes of disks that have just been added or upgraded.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Describes the copies that a change moves into their class, and those that it leaves outside.
+/// `end` is the configuration after all moves.
+pub(super) fn class_moves(before: &Config, end: &Config) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut unmoved = before.clone();
+    unmoved.classes = end.classes.clone();
+    let earlier = before.misplaced_blocks();
+    let at_first = unmoved.misplaced_blocks();
+    let at_last = end.misplaced_blocks();
+
+    for part in end.filesystems.keys().flat_map(|fs| end.parts_of(*fs)) {
+        let Some(class) = end.class_for(part) else {
+            continue;
+        };
+        let name = part_name(end, part);
+        let [earlier, at_first, at_last] =
+            [&earlier, &at_first, &at_last].map(|blocks| blocks.get(&part).copied().unwrap_or(0));
+
+        if at_first > at_last && before.classes != end.classes {
+            let size = human((at_first - at_last) * BLOCK);
+            lines.push(format!("{name}: {size} of copies move to class {class}"));
+        }
+        if at_last > earlier {
+            let size = human(at_last * BLOCK);
+            lines.push(format!(
+                "{name}: {size} of copies will lie outside class {class}, until it has room for them"
+            ));
+        }
+    }
+    lines
+}
+
+/// The options of a command.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct How {
+    /// Only report what it would do.
+    pub dry_run: bool,
+    /// Cancel an earlier command that has not finished.
+    pub cancel: bool,
+    /// Continue with older copies where the only current ones are lost.
+    pub accept_loss: bool,
+}
+
+impl RedundancyTopic {
+    /// Tries a command on a copy of the configuration, reports the consequences, and proposes it to
+    /// the cluster. Returns the mirrors whose copies change, or `None` after a dry run.
+    ///
+    /// # Errors
+    /// If the cluster refuses the command, or has no space to carry it out.
+    pub async fn change(
+        self: &Arc<Self>,
+        command: Command,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<Option<VecSet<MirrorId>>> {
+        let before = self.base.config();
+        let command = keeping_sole_copies(&before, command);
+        departures::protect_copies(&before, &self.base.cluster.findings(), &command)?;
+        let Preview {
+            after,
+            mirrors,
+            end,
+        } = planner::preview(&before, &command).map_err(Failure::new)?;
+
+        let mut notes = class_moves(&before, &end);
+        notes.extend(consequences(&before, &after));
+        notes.extend(lingering_stand_ins(&before, &end));
+        notes.extend(outdated_copies::given_up(&after, &end));
+        if how.dry_run {
+            // The command itself says this when it gets there.
+            notes.extend(drops::foreseen_wait(&before, &after));
+        }
+        notes.extend(self.revert_costs(&before, &after).await);
+        for text in notes {
+            let _ = answers.send(Answer::Note { text }).await;
+        }
+
+        if how.dry_run {
+            return Ok(None);
+        }
+
+        let topic = self.clone();
+        let reverted = reverted(&before, &after);
+        in_full(async move {
+            topic.base.propose(command).await?;
+            for fs in reverted.keys() {
+                topic
+                    .damage
+                    .add_loss(loss_now(&topic.damage, Cause::Accepted, fs, &[]));
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Some(mirrors))
+    }
+
+    /// Proposes the steps that `plan` finds, and plans again if another change has come first. The
+    /// cluster also refuses the repetition of a command whose reply got lost, so only `is_done` can
+    /// tell the result.
+    pub(crate) async fn carry_out(
+        &self,
+        plan: impl Fn(&Config) -> Outcome<Command>,
+        is_done: impl Fn(&Config) -> bool,
+    ) -> Outcome<()> {
+        loop {
+            let config = self.base.config();
+            match self.base.propose(plan(&config)?).await {
+                Err(_) if is_done(&self.base.config()) => return Ok(()),
+                Err(_) if *self.base.config() != *config => {}
+                decided => return decided.map(drop),
+            }
+        }
+    }
+
+    /// Waits briefly until each working disk has a class.
+    ///
+    /// # Errors
+    /// If this node is outside the majority.
+    pub async fn require_classes(&self) -> Outcome<()> {
+        self.base.until_member().await?;
+        let are_known = |config: &Config| {
+            let mut disks = config.disks.keys();
+            disks.all(|disk| !config.serves(*disk) || config.class_of(*disk).is_some())
+        };
+
+        let mut views = self.base.cluster.view();
+        let known = views.wait_for(|view| are_known(&view.config));
+        let _ = tokio::time::timeout(REPORT_TIME_MAX, known).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,290 @@
+//! Scrubs the disks: on request, and periodically.
+//!
+//! Each disk records its own scrubs. A file in the state directory dates the first scrub of a disk
+//! without a record. Earlier releases have kept their schedule in that file.
+
+use crate::base::questions::{PauseReply, ScrubFacts, ScrubReply};
+use crate::redundancy::RedundancyTopic;
+use cluster::config::Config;
+use failure::Outcome;
+use mirror::{DiskStatus, ScrubOrder};
+use reports::answer::{TaskAction, TaskReport, TaskState};
+use reports::rules::date::is_in_future;
+use reports::rules::timers::Timed;
+use reports::status::{SCHEMA_VERSION, node_name};
+use std::sync::Arc;
+use std::time::Duration;
+
+const FILE: &str = "last-scrub";
+/// How often the daemon checks whether a scrub is due or has finished.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+const DAY_S: u64 = 24 * 3600;
+
+impl RedundancyTopic {
+    /// Starts or stops the scrub on all nodes that are up, and reports its progress.
+    ///
+    /// # Errors
+    /// If the action is to stop, and this node is outside the majority.
+    pub async fn scrub(&self, action: TaskAction) -> Outcome<TaskReport> {
+        if action == TaskAction::Stop {
+            self.base.until_member().await?;
+        }
+        let answers = self.base.ask_all::<ScrubReply>(action).await.into_iter();
+        let nodes = answers.map(|(name, reply)| (name, reply.map(|reply| reply.scrub)));
+        Ok(scrub_report(nodes.chain(absent_nodes(&self.base.config()))))
+    }
+
+    /// Pauses or resumes the scrubs of all nodes that are up, and reports their progress.
+    ///
+    /// # Errors
+    /// If this node is outside the majority.
+    pub async fn pause_scrub(&self, is_paused: bool) -> Outcome<TaskReport> {
+        self.base.until_member().await?;
+        let answers = self.base.ask_all::<PauseReply>(is_paused).await.into_iter();
+        let nodes = answers.map(|(name, reply)| (name, reply.map(|reply| reply.scrub)));
+        Ok(scrub_report(nodes.chain(absent_nodes(&self.base.config()))))
+    }
+
+    pub(crate) fn answer_scrub(&self, action: TaskAction) -> ScrubReply {
+        match action {
+            TaskAction::Start => self.order_scrub(ScrubOrder::Start),
+            TaskAction::Stop => self.order_scrub(ScrubOrder::Stop),
+            TaskAction::Status => {}
+        }
+        ScrubReply {
+            scrub: self.scrub_facts(),
+        }
+    }
+
+    pub(crate) fn answer_scrub_pause(&self, is_paused: bool) -> PauseReply {
+        if is_paused {
+            self.order_scrub(ScrubOrder::Pause);
+        } else {
+            self.order_scrub(ScrubOrder::Resume);
+        }
+        PauseReply {
+            scrub: self.scrub_facts(),
+        }
+    }
+
+    /// The time since the beginning of a disk's last finished scrub.
+    pub(crate) fn scrub_age_s(&self, disk: &DiskStatus) -> Option<u64> {
+        let verified_s = disk.scrub.verified_s()?;
+        let now_s = self.base.date_s();
+        if is_in_future(verified_s, now_s) {
+            return Some(
+                self.base
+                    .clocks
+                    .timers
+                    .lock()
+                    .seconds(Timed::Scrub, 0)
+                    .max(1),
+            );
+        }
+        Some(now_s.saturating_sub(verified_s))
+    }
+
+    pub(crate) fn is_scrub_overdue(&self, disk: &DiskStatus) -> bool {
+        let every_s = self.scrub_every_s.get().copied().unwrap_or(0);
+        let now_s = match disk.scrub.verified_s().zip(self.scrub_age_s(disk)) {
+            Some((verified_s, age_s)) => verified_s.saturating_add(age_s),
+            None => self.base.date_s(),
+        };
+        !disk.faulted && disk.scrub.is_overdue(every_s, now_s)
+    }
+
+    fn order_scrub(&self, order: ScrubOrder) {
+        self.base.mirror().order_scrub(order, self.base.date_s());
+    }
+
+    /// Whether the schedule may act on the present date. A date before the last scrub restarts the
+    /// interval, and its correction would then start a needless scrub. So it must last for a day.
+    fn may_schedule_scrubs(&self, first_s: u64) -> bool {
+        let disks = self.base.mirror().status().disks;
+        let verified = disks.iter().filter_map(|disk| disk.scrub.verified_s());
+        let is_early = is_in_future(verified.fold(first_s, u64::max), self.base.date_s());
+
+        let mut timers = self.base.clocks.timers.lock();
+        timers.track(Timed::Scrub, is_early.then_some(0));
+        !is_early || timers.seconds(Timed::Scrub, 0) >= DAY_S
+    }
+
+    fn scrub_facts(&self) -> ScrubFacts {
+        let status = self.base.mirror().status();
+        let report = status.scrub;
+        ScrubFacts {
+            running: report.running,
+            finished: report.finished,
+            paused: report.paused,
+            stopped: report.stopped,
+            diskless: status.disks.iter().all(|disk| disk.faulted),
+            looked: report.looked,
+            blocks: report.blocks,
+            checked: report.checked,
+            repaired: report.repaired,
+            unrepaired: report.unrepaired,
+        }
+    }
+}
+
+async fn save(topic: &RedundancyTopic, seconds: u64) {
+    let line = format!("{seconds}\n");
+    topic.base.host.save(FILE, line.into_bytes()).await;
+}
+
+/// Scrubs this node's disks every few days, until the node stops.
+pub(crate) async fn run(topic: Arc<RedundancyTopic>, days: u32) {
+    let every_s = u64::from(days) * DAY_S;
+    let _ = topic.scrub_every_s.set(every_s);
+    let stored = topic
+        .base
+        .host
+        .read(FILE)
+        .ok()
+        .and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
+
+    // Until then, this node knows only its own clock.
+    let mut views = topic.base.cluster().view();
+    if views.wait_for(|view| view.member).await.is_err() {
+        return;
+    }
+    let now_s = topic.base.checked_date_s().await;
+
+    // A new node has no old data.
+    let mut first_s = stored.unwrap_or(now_s);
+    if stored.is_none() {
+        save(&topic, first_s).await;
+    }
+
+    loop {
+        if topic.may_schedule_scrubs(first_s) {
+            topic.order_scrub(ScrubOrder::Schedule { every_s, first_s });
+        }
+
+        let disks = topic.base.mirror().status().disks;
+        let working = disks.iter().filter(|disk| !disk.faulted);
+        if let Some(Some(oldest_s)) = working.map(|disk| disk.scrub.verified_s()).min()
+            && oldest_s != first_s
+        {
+            first_s = oldest_s;
+            save(&topic, first_s).await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The nodes that have disks and are down, each without an answer. No scrub is done without them.
+fn absent_nodes(config: &Config) -> Vec<(String, Option<ScrubFacts>)> {
+    let mut absent = Vec::new();
+    for (id, node) in &config.nodes {
+        let has_disks = config.disks.values().any(|disk| disk.node == *id);
+        if has_disks && !node.up {
+            absent.push((node_name(config, *id), None));
+        }
+    }
+    absent
+}
+
+/// Merges the scrubs of all nodes into one report. `None` stands for a node that did not answer.
+fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> TaskReport {
+    let mut report = TaskReport {
+        schema_version: SCHEMA_VERSION,
+        task: "scrub".into(),
+        ..TaskReport::default()
+    };
+    let mut all_done = true;
+    for (name, facts) in nodes {
+        let Some(s) = facts else {
+            all_done = false;
+            report.lines.push(format!("{name}: no answer"));
+            continue;
+        };
+        if s.diskless {
+            report.lines.push(format!("{name}: no disk to scrub"));
+            continue;
+        }
+
+        let state = match s {
+            ScrubFacts { running: true, .. } => TaskState::Running,
+            ScrubFacts { paused: true, .. } => TaskState::Paused,
+            ScrubFacts { stopped: true, .. } => TaskState::Stopped,
+            ScrubFacts { finished: true, .. } => TaskState::Done,
+            _ => TaskState::Idle,
+        };
+        all_done &= state == TaskState::Done;
+        report.state = report.state.max(state);
+        report.done += s.looked;
+        report.total += s.blocks;
+        report.found += s.repaired + s.unrepaired;
+        report.repaired += s.repaired;
+
+        if state == TaskState::Idle {
+            report.lines.push(format!("{name}: no scrub on record"));
+            continue;
+        }
+        report.lines.push(format!(
+            "{name}: {state}; {} of {} blocks of its copies scanned, {} of them in use and read; \
+             {} copies repaired, {} damaged or not verified",
+            s.looked, s.blocks, s.checked, s.repaired, s.unrepaired
+        ));
+    }
+
+    // The lines show which nodes have finished.
+    if report.state == TaskState::Done && !all_done {
+        report.state = TaskState::Incomplete;
+    }
+    report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scrub_reports_all_nodes() {
+        let of = |running, finished, looked| {
+            Some(ScrubFacts {
+                running,
+                finished,
+                looked,
+                blocks: 100,
+                checked: looked / 2,
+                ..ScrubFacts::default()
+            })
+        };
+
+        let report = |nodes: [Option<ScrubFacts>; 3]| {
+            scrub_report(["n1", "n2", "n3"].map(String::from).into_iter().zip(nodes))
+        };
+        let r = report([
+            of(true, false, 40),
+            of(false, true, 100),
+            Some(ScrubFacts::default()),
+        ]);
+        assert_eq!((r.state, r.done, r.total), (TaskState::Running, 140, 200));
+        assert!(
+            r.lines[0].starts_with("n1: running; 40 of 100")
+                && r.lines[1].starts_with("n2: done; 100 of 100")
+        );
+        assert_eq!(r.lines[2], "n3: no scrub on record");
+        assert_eq!(
+            report([
+                of(false, true, 100),
+                of(false, true, 0),
+                of(false, true, 100)
+            ])
+            .state,
+            TaskState::Done
+        );
+
+        let r = report([of(false, true, 100), None, of(false, true, 100)]);
+        assert_eq!(
+            (r.state, &*r.lines[1]),
+            (TaskState::Incomplete, "n2: no answer")
+        );
+        assert_eq!(
+            report([Some(ScrubFacts::default()); 3]).state,
+            TaskState::Idle
+        );
+    }
+}

@@ -1,0 +1,610 @@
+//! Makes and deletes snapshots. `docs/internals/protocol.md` describes the steps of a snapshot
+//! point.
+//!
+//! Invariants:
+//! - A snapshot exists only if each node of one recovered epoch has stopped its writers and
+//!   flushed.
+//! - A slow node fails a snapshot point before any writer stops.
+//! - No snapshot point begins in the first minute of a node's absence, because it would cost that
+//!   node its unwritten changes.
+//! - A coordinator takes no snapshot after a revert of the file system. Once its time is over, it
+//!   also takes none if it was declared dead meanwhile.
+//! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
+//!
+//! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command
+//! (`upkeep::snapshots`).
+
+use crate::base::questions::{SnapshotReply, SnapshotStep};
+use crate::base::task_locks::{PROGRESS_INTERVAL, Task};
+use crate::base::{Answers, NEWS_TIME_MAX, find_fs, tell};
+use crate::snapshots::{SnapshotTopic, scopes};
+use cluster::config::{
+    Attempt, Command, Config, Expiry, Life, MemberState, MirrorInfo, Origin, PoolCommand,
+    RetentionCommand, Snapshot, SnapshotCommand, SnapshotPoint, SnapshotScope, Title,
+};
+use cluster::{BoxFuture, Epoch, FsId, Layer, VecSet, View};
+use failure::{Context, Failure, Outcome, bail};
+use fs::Ino;
+use fs::upkeep::check::Progress;
+use reports::answer::Answer;
+use reports::rules::expiry::{self, Expiries};
+use reports::rules::schedule;
+use reports::rules::timers::Timed;
+use reports::status::node_name;
+use sld::{Purpose, TokenSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// A coordinator begins no attempt after this time.
+const TRYING_MAX: Duration = Duration::from_secs(15);
+/// The number of attempts that a snapshot point gets while others come first.
+const ATTEMPTS_MIN: u32 = 3;
+/// How long a coordinator waits until each node has little left to write. A slow link can need
+/// minutes for a full write-behind.
+const DRAIN_MAX: Duration = Duration::from_secs(120);
+/// How long a command waits for a cluster that cannot serve the file system.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
+/// The time for a flush of all that a node has written.
+const FLUSH_MAX: Duration = Duration::from_secs(15);
+/// The longest time that the writers wait for a slow node.
+pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3);
+/// The pause before the next attempt.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The snapshot that a snapshot point is to make.
+pub(crate) struct Wanted {
+    pub(super) title: Title,
+    /// The quota file, if the snapshot point switches the quotas on.
+    pub(super) quota_file: Option<Ino>,
+    pub(super) expiry: Option<Expiry>,
+    /// The directories that it covers, unless it covers all.
+    pub(super) scope: Option<scopes::PreparedScope>,
+}
+
+/// The moment whose state a caller wants to keep.
+struct Start {
+    at: Instant,
+    epoch: Epoch,
+    /// The coordinator's incarnation.
+    life: Life,
+}
+
+impl Start {
+    /// Says why a snapshot would now show another state than the caller expects. That of a received
+    /// stream would carry the identity of its source nevertheless.
+    fn why_outdated(&self, config: &Config, fs: FsId) -> Option<&'static str> {
+        if config.last_revert(fs).abandons(self.epoch) {
+            Some("the file system has reverted meanwhile")
+        } else if self.at.elapsed() > TRYING_MAX && config.has_ended(self.life) {
+            Some("this node was cut off meanwhile")
+        } else {
+            None
+        }
+    }
+}
+
+/// Whether this node is a member of an epoch that has not recovered yet.
+fn is_recovering(view: &View) -> bool {
+    view.member && view.recovered != Layer::Fs
+}
+
+/// Says why the cluster cannot take a snapshot now.
+fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
+    let config = &view.config;
+    let mut mirrors = config.mirrors.values().filter(|mirror| mirror.fs == fs);
+    let is_usable = |mirror: &MirrorInfo| {
+        mirror
+            .members
+            .iter()
+            .any(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
+    };
+
+    if !view.member || view.recovered != Layer::Fs {
+        Some("the cluster is recovering, or this node has no majority")
+    } else if !mirrors.all(is_usable) {
+        Some("a part of the file system has no current copy within reach")
+    } else {
+        None
+    }
+}
+
+impl SnapshotTopic {
+    /// Judges the expiries of a file system at this moment.
+    pub(crate) fn with_expiries<T>(
+        &self,
+        config: &Config,
+        fs: FsId,
+        judge: impl FnOnce(&Expiries) -> T,
+    ) -> T {
+        let now_s = self.base.date_s();
+        let timers = self.base.clocks.timers.lock();
+        judge(&Expiries {
+            config,
+            fs,
+            timers: &timers,
+            now_s,
+        })
+    }
+
+    /// The snapshots that the schedules of a file system no longer keep.
+    pub(crate) fn thinned(&self, config: &Config, fs: FsId) -> VecSet<SnapshotPoint> {
+        let date = self.base.date();
+        let timers = self.base.clocks.timers.lock();
+        let waited_s =
+            |number: SnapshotPoint| timers.seconds(Timed::Reprieves(fs), number.0.into());
+        let mut thinned = VecSet::new();
+        for (paths, periods) in schedule::running(config, fs) {
+            let taken = schedule::taken(config.snapshots_of(fs), paths);
+            let surplus = periods.thinned(&taken, date, waited_s);
+            let gaps = schedule::gaps(config.snapshots_of(fs), paths);
+            thinned.extend(&surplus - &schedule::last_before_gaps(&gaps, &surplus));
+        }
+        thinned
+    }
+
+    /// Whether the schedule with these paths wants a snapshot now.
+    pub(crate) fn is_snapshot_due(&self, config: &Config, fs: FsId, paths: &[String]) -> bool {
+        let taken = schedule::taken(config.snapshots_of(fs), paths);
+        schedule::Periods::with_paths(config, fs, paths)
+            .is_some_and(|periods| periods.is_due(&taken, &self.base.now()))
+    }
+
+    /// Carries out a command, and tells its client that the daemon lives. An outage of the file
+    /// system ends the wait.
+    pub(crate) async fn unless_out(
+        &self,
+        fs: &str,
+        answers: &Answers,
+        command: BoxFuture<'_, Outcome<Answer>>,
+    ) -> Outcome<Answer> {
+        self.base.until_member().await?;
+        let id = find_fs(&self.base.config(), fs)?;
+        let mut served = Instant::now();
+        let outage = async {
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                let text = self
+                    .base
+                    .wait()
+                    .map(|wait| wait.to_string())
+                    .unwrap_or_default();
+                tell(answers)(&text, 0, 0);
+
+                let alone = (!self.base.is_in_majority()).then_some("this node has no majority");
+                let view = self.base.cluster.view().borrow().clone();
+                // A recovery waits for a hanging disk as a flush does, so it gets as much time.
+                let patience = if alone.is_none() && is_recovering(&view) {
+                    DRAIN_MAX
+                } else {
+                    OUTAGE_MAX
+                };
+                match alone.or_else(|| obstacle(&view, id)) {
+                    None => served = Instant::now(),
+                    Some(why) if served.elapsed() > patience => return why,
+                    Some(_) => {}
+                }
+            }
+        };
+
+        tokio::select! {
+            biased;
+            answer = command => answer,
+            why = outage => Err(Failure::new(format!(
+                "{why}; see 'pulsar status'. A change may still take effect later"
+            ))),
+        }
+    }
+
+    /// The end of a snapshot that a restore takes now.
+    pub fn usual_expiry(&self) -> Expiry {
+        Expiry::At(self.base.date_s().saturating_add(expiry::LIFETIME_S))
+    }
+
+    /// Makes a snapshot. It gets a new identity unless the caller gives one.
+    ///
+    /// # Errors
+    /// If the name is bad or taken, or the cluster cannot flush.
+    pub async fn take_snapshot(
+        self: &Arc<Self>,
+        fs: &str,
+        name: String,
+        origin: Origin,
+        uuid: Option<[u8; 16]>,
+        expiry: Option<Expiry>,
+    ) -> Outcome<Snapshot> {
+        let (id, _) = self.mounts.filesystem(fs).await?;
+        let title = Title {
+            name,
+            uuid: uuid.unwrap_or_else(|| self.base.host.random()),
+            taken: 0,
+            origin,
+        };
+
+        // A typing error must not stop the writers.
+        self.base
+            .config()
+            .admit_snapshot(id, &title, expiry)
+            .map_err(Failure::new)?;
+        self.base.until_member().await?;
+        self.make_snapshot(
+            id,
+            Wanted {
+                title,
+                quota_file: None,
+                expiry,
+                scope: None,
+            },
+        )
+        .await
+    }
+
+    /// Makes a snapshot that only this daemon sees, for a count. It switches a new quota file on.
+    pub(crate) async fn snapshot_for_count(
+        self: &Arc<Self>,
+        fs: FsId,
+        quota_file: Option<Ino>,
+    ) -> Outcome<Snapshot> {
+        let origin = Origin::Count(self.base.config().life_of(self.base.cluster.local()));
+        let title = Title {
+            uuid: self.base.host.random(),
+            origin,
+            ..Title::default()
+        };
+        self.make_snapshot(
+            fs,
+            Wanted {
+                title,
+                quota_file,
+                expiry: None,
+                scope: None,
+            },
+        )
+        .await
+    }
+
+    /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of
+    /// their own.
+    pub(crate) async fn make_snapshot(
+        self: &Arc<Self>,
+        fs: FsId,
+        wanted: Wanted,
+    ) -> Outcome<Snapshot> {
+        let topic = self.clone();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        self.base.spawn(async move {
+            let made = topic
+                .try_snapshots(fs, &wanted, &|| !sender.is_closed())
+                .await;
+            let _ = sender.send(made);
+        });
+        receiver.await.context(|| "the daemon is stopping".into())?
+    }
+
+    async fn try_snapshots(
+        &self,
+        fs: FsId,
+        wanted: &Wanted,
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> Outcome<Snapshot> {
+        let title = &wanted.title;
+        let mut began = Instant::now();
+        let is_own =
+            |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
+        let mut attempts = 0;
+        let start = Start {
+            at: began,
+            epoch: self.base.config().epoch,
+            life: self.base.config().life_of(self.base.cluster.local()),
+        };
+        loop {
+            while self.base.sld.awaited().is_some() {
+                sleep(PAUSE).await;
+                // An administrator interrupts the wait to spare the absent node.
+                if !is_wanted() {
+                    bail!("the command was interrupted");
+                }
+                began = Instant::now();
+                attempts = 0;
+            }
+
+            if self.is_redundant(&self.base.config(), fs, wanted) {
+                bail!("the schedule already has a snapshot of this period");
+            }
+            self.base
+                .config()
+                .admit_snapshot(fs, title, wanted.expiry)
+                .map_err(Failure::new)?;
+            let epoch = self.base.config().epoch;
+            let tried = self.try_snapshot(fs, wanted, &start).await;
+            let config = self.base.config();
+            if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
+                // A program on another node may look for it as soon as the command returns.
+                self.spread_revision(&config, fs).await;
+                return Ok(made.clone());
+            }
+            if let Some(why) = start.why_outdated(&config, fs) {
+                bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
+            }
+
+            // A hanging disk holds up each flush and each recovery, until a new epoch leaves it
+            // out. So a change of the cluster renews the time, for as long as a flush may take.
+            let view = self.base.cluster.view().borrow().clone();
+            let is_changing = view.config.epoch != epoch || is_recovering(&view);
+            if is_changing && start.at.elapsed() < DRAIN_MAX && is_wanted() {
+                began = Instant::now();
+            }
+
+            // One long drain may use up the time, and another snapshot point may then come first.
+            attempts += 1;
+            if began.elapsed() > TRYING_MAX
+                && self.base.sld.awaited().is_none()
+                && (tried.is_err() || attempts >= ATTEMPTS_MIN)
+            {
+                let why = tried.err().map_or_else(
+                    || "other snapshots or a change of the cluster came first".into(),
+                    |why| why.message,
+                );
+                bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
+            }
+
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Whether this is a scheduled snapshot whose period already has one of all its directories.
+    /// The command that sets a schedule races with the daemon that follows it.
+    fn is_redundant(&self, config: &Config, fs: FsId, wanted: &Wanted) -> bool {
+        let scope = wanted.planned_scope();
+        let paths = scope.wanted_paths();
+        wanted.title.origin == Origin::Schedule
+            && schedule::Periods::with_paths(config, fs, &paths).is_some()
+            && !self.is_snapshot_due(config, fs, &paths)
+            && !schedule::has_left_out(config.snapshots_of(fs), &paths, &scope.paths())
+    }
+
+    /// Only the configuration tells whether the attempt has made the snapshot.
+    async fn try_snapshot(&self, fs: FsId, wanted: &Wanted, start: &Start) -> Outcome<()> {
+        let ready = || {
+            let view = self.base.cluster.view().borrow().clone();
+            // The snapshot would keep false holes and wrong pointers for good, and nothing would
+            // fail its reads there after the repair. That of a count does not last.
+            let is_for_count = matches!(wanted.title.origin, Origin::Count(_));
+            let awaits_repair = !is_for_count && !view.config.suspects(fs).is_empty();
+            obstacle(&view, fs)
+                .or(awaits_repair.then_some(fs::snapshot::AWAITS_REPAIR))
+                .map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
+        };
+
+        // Each request keeps the quick nodes ready, too.
+        let began = Instant::now();
+        while let Err(slow) = self
+            .step(&*ready()?, SnapshotStep::Prepare(fs), HOLD_MAX)
+            .await
+        {
+            if began.elapsed() > DRAIN_MAX {
+                return Err(slow);
+            }
+            sleep(PAUSE).await;
+        }
+
+        let config = ready()?;
+        // The epoch has recovered, so the shared disk knows who is absent in it.
+        if self.base.sld.awaited().is_some() {
+            return Ok(());
+        }
+
+        // A rival or an epoch that this configuration does not show yet ends the attempt.
+        if self.is_redundant(&config, fs, wanted) || start.why_outdated(&config, fs).is_some() {
+            return Ok(());
+        }
+
+        // The tokens come before the barrier, because their holders may still have to commit. Only
+        // a new epoch takes them away, and that ends the attempt too.
+        let (scope, _pins) = match &wanted.scope {
+            Some(prepared) => prepared.pin().await?,
+            None => (SnapshotScope::default(), TokenSet::new(())),
+        };
+
+        let attempt = config.attempt(fs);
+        let taken = self
+            .hold_and_take(&config, fs, attempt, wanted, scope)
+            .await;
+        if taken.is_err() {
+            // The writers wait until the attempt has ended.
+            let abandon = PoolCommand::Snapshots(fs, SnapshotCommand::Abandon(attempt));
+            self.base.commit(Command::Pool(abandon)).await?;
+        }
+
+        self.until_ended(fs, attempt).await;
+        taken
+    }
+
+    /// Stops the writers of all nodes, and proposes the snapshot.
+    async fn hold_and_take(
+        &self,
+        config: &Config,
+        fs: FsId,
+        attempt: Attempt,
+        wanted: &Wanted,
+        scope: SnapshotScope,
+    ) -> Outcome<()> {
+        self.base.checked_date_s().await;
+        let counter = self
+            .step(config, SnapshotStep::Hold(fs, attempt), HOLD_MAX)
+            .await?;
+        let title = Title {
+            taken: self.base.date_s(),
+            ..wanted.title.clone()
+        };
+        let quota_file = wanted.quota_file.map(|ino| ino.0);
+
+        if !scope.is_whole() {
+            let take = RetentionCommand::TakeScoped {
+                attempt,
+                counter,
+                title,
+                expiry: wanted.expiry,
+                scope,
+            };
+            return self.change_retention(fs, take).await;
+        }
+
+        let take = RetentionCommand::Take {
+            attempt,
+            counter,
+            title,
+            quota_file,
+            expiry: wanted.expiry,
+        };
+        self.change_retention(fs, take).await
+    }
+
+    /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
+    pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
+        let step = SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision);
+        let _ = self.step(config, step, NEWS_TIME_MAX).await;
+    }
+
+    async fn until_ended(&self, fs: FsId, attempt: Attempt) {
+        let _ = self
+            .base
+            .cluster
+            .view()
+            .wait_for(|view| view.config.attempt(fs) != attempt)
+            .await;
+    }
+
+    /// Makes all nodes of a configuration take a step. Returns the highest of their clocks.
+    async fn step(&self, config: &Config, step: SnapshotStep, limit: Duration) -> Outcome<u64> {
+        let nodes = Vec::from_iter(config.up());
+        let replies = self
+            .base
+            .ask_within::<SnapshotReply>(&nodes, step, limit)
+            .await;
+
+        let mut highest = 0;
+        for node in nodes {
+            let Some(clock) = replies.get(&node).and_then(|reply| reply.clock) else {
+                bail!("node {} has not flushed in time", node_name(config, node));
+            };
+            highest = highest.max(clock);
+        }
+        Ok(highest)
+    }
+
+    /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a
+    /// later mount.
+    pub(crate) fn take_step(&self, step: SnapshotStep) -> BoxFuture<'static, SnapshotReply> {
+        let (SnapshotStep::Prepare(fs) | SnapshotStep::Hold(fs, _) | SnapshotStep::CatchUp(fs, _)) =
+            step;
+        let disk = self
+            .base
+            .config()
+            .filesystems
+            .contains_key(&fs)
+            .then(|| self.base.sld.disk(fs));
+        let clock = async move {
+            match step {
+                SnapshotStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(0),
+                SnapshotStep::Hold(_, attempt) => disk?.hold_for_snapshot(attempt).await,
+                SnapshotStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
+            }
+        };
+        let view = self.base.cluster.view();
+
+        Box::pin(async move {
+            // The coordinator has given up by then.
+            let clock = timeout(FLUSH_MAX, clock).await.ok().flatten();
+            // A new daemon cannot flush the writes of its predecessor. Only the recovery of the
+            // next epoch settles them.
+            SnapshotReply {
+                clock: clock.filter(|_| view.borrow().member),
+            }
+        })
+    }
+
+    /// Changes the record of a file system's snapshots.
+    ///
+    /// # Errors
+    /// If the cluster refuses that. Without a majority this waits.
+    pub async fn change_snapshots(&self, fs: FsId, command: SnapshotCommand) -> Outcome<()> {
+        self.base
+            .propose(Command::Pool(PoolCommand::Snapshots(fs, command)))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn change_retention(
+        &self,
+        fs: FsId,
+        command: RetentionCommand,
+    ) -> Outcome<()> {
+        self.base
+            .propose(Command::Pool(PoolCommand::Retention(fs, command)))
+            .await
+            .map(drop)
+    }
+
+    /// Deletes those of these snapshots that nobody holds. The upkeep frees their blocks.
+    pub async fn delete_snapshots(
+        &self,
+        fs: FsId,
+        mut numbers: VecSet<SnapshotPoint>,
+    ) -> Outcome<()> {
+        // The caller may have dropped a guard just now.
+        self.record_holds(fs).await;
+        let config = self.base.config();
+        numbers.retain(|number| !config.retention_of(fs).holds(*number));
+        if numbers.is_empty() {
+            return Ok(());
+        }
+        self.change_retention(fs, RetentionCommand::Thin(numbers))
+            .await
+    }
+
+    /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep
+    /// theirs.
+    pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
+        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
+        obstacle(&self.base.cluster.view().borrow(), id)
+            .map_or(Ok(()), |why| Err(Failure::new(why)))?;
+        let _lock = Task::Expiry.task_lock(id, &fs, progress).await?;
+        let config = self.base.config();
+        let snapshots = config.snapshots_of(id);
+        let Some(counter) = snapshots.unswept else {
+            return Ok(0);
+        };
+
+        if !config.suspects(id).is_empty() {
+            bail!("the repair after the accepted loss must end first");
+        }
+        self.step(
+            &config,
+            SnapshotStep::CatchUp(id, snapshots.revision),
+            FLUSH_MAX,
+        )
+        .await?;
+
+        let are_all_up = config.up().len() == config.nodes.len();
+        let skipped = fs
+            .for_purpose(Purpose::Upkeep)
+            .expire(counter, are_all_up, progress)
+            .await
+            .context(|| "the sweep has stopped".into())?;
+        self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision))
+            .await
+            .map(|()| skipped)
+    }
+
+    pub(crate) async fn delete_counts(&self, id: FsId) -> Outcome<()> {
+        let config = self.base.config();
+        let hidden = config
+            .snapshots_of(id)
+            .all
+            .iter()
+            .filter(|snapshot| matches!(snapshot.title.origin, Origin::Count(_)));
+        self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect())
+            .await
+    }
+}

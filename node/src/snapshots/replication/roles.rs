@@ -1,0 +1,153 @@
+//! Changes the role of a file system between the sites.
+//!
+//! Invariant: a change returns only after each node that answers knows it, and has flushed what it
+//! had written before.
+
+use crate::snapshots::SnapshotTopic;
+use cluster::FsId;
+use cluster::config::{
+    Command, Config, Origin, PoolCommand, Role, Schedule, SiteCommand, Snapshot,
+};
+use failure::Outcome;
+use reports::events::Kind;
+use reports::rules::schedule::{self, Periods};
+use reports::snapshots::NextRun;
+
+/// The history of a replica whose administrator has chosen none.
+const DEFAULT_SCHEDULE: Schedule = Schedule {
+    hourly: 6,
+    daily: 7,
+    weekly: 0,
+    monthly: 0,
+    deletes_when_full: true,
+};
+
+/// Whether the schedule takes over a received snapshot, because its period has none yet.
+fn is_wanted(config: &Config, fs: FsId, snapshot: &Snapshot) -> bool {
+    let all = config.snapshots_of(fs);
+    let is_due = Periods::of(config, fs).is_some_and(|periods| {
+        periods.lacks(
+            &schedule::taken(all, &[]),
+            snapshot.number,
+            snapshot.title.taken,
+        )
+    });
+    is_due && all.sites.role.is_some() && snapshot.has_arrived_whole()
+}
+
+/// What the next run of a replication does with a snapshot.
+pub(crate) fn next_run(config: &Config, fs: FsId, snapshot: &Snapshot) -> Option<NextRun> {
+    let all = config.snapshots_of(fs);
+    if config
+        .retention_of(fs)
+        .tags_of(snapshot.number)
+        .next()
+        .is_some()
+    {
+        return None;
+    }
+    if all.holder(snapshot).is_some() {
+        return Some(NextRun::Deletes);
+    }
+
+    let origin = &snapshot.title.origin;
+    let is_of_run = matches!(
+        origin,
+        Origin::Received {
+            is_replica: true,
+            ..
+        }
+    );
+    let has_successor = all
+        .shown()
+        .any(|other| other.number > snapshot.number && other.title.origin == *origin);
+    let refuses_runs = snapshot.has_arrived_whole() && all.sites.role == Some(Role::Promoted);
+    if !is_of_run || !has_successor || refuses_runs {
+        None
+    } else if is_wanted(config, fs, snapshot) {
+        Some(NextRun::Schedules)
+    } else {
+        Some(NextRun::Deletes)
+    }
+}
+
+impl SnapshotTopic {
+    /// Changes the record of a file system's role and replications.
+    ///
+    /// # Errors
+    /// If the cluster refuses that. Without a majority this waits.
+    pub async fn change_sites(&self, fs: FsId, command: SiteCommand) -> Outcome<()> {
+        let before = self.base.config().snapshots_of(fs).sites.changes;
+        self.base
+            .propose(Command::Pool(PoolCommand::Sites(fs, command)))
+            .await?;
+        let config = self.base.config();
+        let sites = &config.snapshots_of(fs).sites;
+        if let Some(name) = config
+            .filesystems
+            .get(&fs)
+            .map(|info| &info.name)
+            .filter(|_| sites.changes != before)
+        {
+            self.spread_revision(&config, fs).await;
+            let text = match sites.role {
+                Some(Role::Replica) => {
+                    format!("{name} is a replica now, so programs can only read it")
+                }
+                Some(Role::Promoting) => format!("{name} refuses its source now"),
+                _ => {
+                    format!("{name} is promoted: programs can write, and it refuses its old source")
+                }
+            };
+            self.base.events().add(Kind::Task, false, text);
+        }
+
+        Ok(())
+    }
+
+    /// Makes a replica writable as it is, stops its receiver, and refuses its old source from now
+    /// on. Returns whether it was a replica. Other file systems stay as they are.
+    ///
+    /// # Errors
+    /// If the cluster refuses that. Without a majority this waits.
+    pub async fn promote(&self, fs: FsId) -> Outcome<bool> {
+        let is_replica = self.base.config().snapshots_of(fs).sites.is_read_only();
+        if is_replica {
+            let command = SiteCommand::PromoteAt(self.base.date_s());
+            self.change_sites(fs, command).await?;
+        }
+        Ok(is_replica)
+    }
+
+    /// Gives a new replica the default schedule, unless it has a schedule.
+    ///
+    /// # Errors
+    /// If the cluster refuses that. Without a majority this waits.
+    pub async fn set_default_schedule(&self, fs: FsId) -> Outcome<()> {
+        self.change_sites(fs, SiteCommand::DefaultSchedule(DEFAULT_SCHEDULE))
+            .await
+    }
+
+    /// Ends a received snapshot that no stream needs. The schedule of a replica takes it over, if
+    /// its period has none yet.
+    ///
+    /// # Errors
+    /// If the cluster refuses that. Without a majority this waits.
+    pub async fn retire_received(&self, fs: FsId, snapshot: &Snapshot) -> Outcome<()> {
+        let config = self.base.config();
+        let taken = snapshot.title.taken;
+        if is_wanted(&config, fs, snapshot) {
+            // Its holder may know it by its name.
+            let is_held = config.retention_of(fs).holds(snapshot.number);
+            let name = if is_held {
+                snapshot.title.name.clone()
+            } else {
+                schedule::name_at(taken)
+            };
+            self.change_sites(fs, SiteCommand::Keep(snapshot.number, name))
+                .await
+        } else {
+            self.delete_snapshots(fs, [snapshot.number].into()).await
+        }
+    }
+}

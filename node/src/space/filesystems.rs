@@ -1,0 +1,363 @@
+//! `fs set`, `fs rename`, `fs grow`, `fs delete` and `balance`.
+
+use crate::base::{Answers, find_fs, in_full};
+use crate::redundancy::How;
+use crate::space::SpaceTopic;
+use cluster::config::{Applied, ClassCommand, Command, Config, DiskInfo, Level, PoolCommand};
+use cluster::{BLOCK_SIZE, DiskId, FsId, planner};
+use failure::{Failure, Outcome, bail};
+use reports::answer::{Answer, FsSetting};
+use reports::size::human;
+use reports::status::node_name;
+use std::sync::Arc;
+
+/// The pool rounds limits up to a multiple of this.
+const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64;
+
+/// Whether a later command has replaced a setting that moves copies, or has deleted the file
+/// system.
+fn is_undone(config: &Config, fs: FsId, command: &PoolCommand) -> bool {
+    let Some(info) = config.filesystems.get(&fs) else {
+        return true;
+    };
+    let choice = config.classes.choices.get(&fs).copied().unwrap_or_default();
+    match command {
+        PoolCommand::SetCopies(_, copies) => info.copies != *copies,
+        PoolCommand::SetSpread(_, key) => config.placement.spreads.get(&fs) != key.as_ref(),
+        PoolCommand::Classes(ClassCommand::SetData(_, class)) => choice.data != *class,
+        PoolCommand::Classes(ClassCommand::SetStructures(_, class)) => choice.structures != *class,
+        _ => false,
+    }
+}
+
+/// Describes each disk whose load differs between two configurations.
+pub(crate) fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
+    let used = |config: &Config, disk: DiskId| -> u64 {
+        let here = config
+            .mirrors
+            .values()
+            .filter(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
+        here.map(|mirror| u64::from(mirror.blocks) * BLOCK_SIZE as u64)
+            .sum()
+    };
+    let line = |(id, disk): (&DiskId, &DiskInfo)| {
+        let now = used(before, *id);
+        let then = used(after, *id);
+        let node = node_name(before, disk.node);
+        (now != then).then(|| {
+            format!(
+                "disk {id} on {node} goes from {} to {}",
+                human(now),
+                human(then)
+            )
+        })
+    };
+    before.disks.iter().filter_map(line).collect()
+}
+
+impl SpaceTopic {
+    /// Changes a property of a file system, and waits for the copies that this moves.
+    pub async fn fs_set(
+        self: &Arc<Self>,
+        name: &str,
+        setting: FsSetting,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        self.base.until_member().await?;
+        let fs = find_fs(&self.base.config(), name)?;
+        if let FsSetting::Limit(limit) = setting
+            && !self.prepare_limit(name, limit, dry_run, answers).await?
+        {
+            return Ok("nothing was changed".into());
+        }
+
+        let (command, done) = match setting {
+            FsSetting::Copies(1) => (
+                PoolCommand::SetCopies(fs, 1),
+                "has only one copy of every block".into(),
+            ),
+            FsSetting::Copies(copies) => (
+                PoolCommand::SetCopies(fs, copies),
+                format!("has {copies} copies of every block"),
+            ),
+            FsSetting::Limit(None) => (
+                PoolCommand::SetLimit(fs, None),
+                "can use the whole pool".into(),
+            ),
+            FsSetting::Limit(Some(bytes)) => {
+                let size = human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES));
+                (
+                    PoolCommand::SetLimit(fs, Some(bytes.div_ceil(BLOCK_SIZE as u64))),
+                    format!("can use up to {size} of the pool"),
+                )
+            }
+            FsSetting::Spread(key) => {
+                let done = key
+                    .as_ref()
+                    .map_or("keeps its copies on different nodes".into(), |key| {
+                        format!("keeps its copies on nodes whose labels '{key}' differ")
+                    });
+                (PoolCommand::SetSpread(fs, key), done)
+            }
+            FsSetting::Class(class) => {
+                self.redundancy.require_classes().await?;
+                let done = match class {
+                    Some(class) => format!("uses the disks of class {class}"),
+                    None => "uses the disks of all classes".into(),
+                };
+                (PoolCommand::Classes(ClassCommand::SetData(fs, class)), done)
+            }
+            FsSetting::Structures(class) => {
+                self.redundancy.require_classes().await?;
+                let done = match class {
+                    Some(class) => format!("puts the metadata of new files on class {class}"),
+                    None => "keeps its metadata among its data".into(),
+                };
+                (
+                    PoolCommand::Classes(ClassCommand::SetStructures(fs, class)),
+                    done,
+                )
+            }
+            FsSetting::SharedMappings(are_shared) => {
+                self.base.require(Level::GUARDS).await?;
+                let done = if are_shared {
+                    "lets several nodes store into one mapped file; if two change the same byte, \
+                     the last one wins without an error"
+                } else {
+                    "lets only one node at a time store into a mapped file"
+                };
+                (PoolCommand::ShareMappings(fs, are_shared), done.into())
+            }
+            FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
+            FsSetting::Events(is_on) => {
+                return self.mounts.set_events(fs, name, is_on, dry_run).await;
+            }
+            FsSetting::PortableInodes => {
+                return self.mounts.switch_inode_numbers(fs, name, dry_run).await;
+            }
+            FsSetting::Name(new) => {
+                self.mounts.require_unmounted(name).await?;
+                (
+                    PoolCommand::Rename(fs, new.clone()),
+                    format!("is now {new}; change the name in /etc/fstab on each node"),
+                )
+            }
+        };
+
+        if !self.change_fs(fs, command, dry_run, answers).await? {
+            return Ok("nothing was changed".into());
+        }
+        Ok(format!("file system {name} {done}"))
+    }
+
+    /// Trims a file system to its new limit. Returns false if a dry run would need that trim.
+    async fn prepare_limit(
+        self: &Arc<Self>,
+        name: &str,
+        limit: Option<u64>,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<bool> {
+        let fs = find_fs(&self.base.config(), name)?;
+        if let Some(bytes) = limit
+            && let Some(text) = self
+                .trim_to(fs, bytes.div_ceil(BLOCK_SIZE as u64), dry_run)
+                .await?
+        {
+            let _ = answers.send(Answer::Note { text }).await;
+            if dry_run {
+                return Ok(false);
+            }
+        }
+
+        if self.base.config().limit_of(fs).is_none() {
+            let text = format!(
+                "a limit ends the reserve of {name}; 'pulsar fs set {name} reserve=SIZE' sets a \
+                 new one"
+            );
+            let _ = answers.send(Answer::Note { text }).await;
+        }
+        Ok(true)
+    }
+
+    /// Proposes a change of a file system, and follows its copies. Returns false after a dry run.
+    async fn change_fs(
+        self: &Arc<Self>,
+        fs: FsId,
+        command: PoolCommand,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<bool> {
+        let how = How {
+            dry_run,
+            ..How::default()
+        };
+        let change = Command::Pool(command.clone());
+        let Some(made) = self.redundancy.change(change, how, answers).await? else {
+            return Ok(false);
+        };
+        self.redundancy.follow(&made, answers, |_| true).await;
+        if is_undone(&self.base.config(), fs, &command) {
+            bail!("another command has changed that setting meanwhile; see 'pulsar fs list'");
+        }
+
+        let misplaced = self.base.config().misplaced_blocks();
+        if misplaced.keys().any(|part| part.fs == fs) {
+            let text = "some copies still lie outside their class; see 'pulsar status'".into();
+            let _ = answers.send(Answer::Note { text }).await;
+        }
+        Ok(true)
+    }
+
+    /// Lets a file system take this much at once, and keep it.
+    async fn reserve(self: &Arc<Self>, fs: FsId, bytes: u64, dry_run: bool) -> Outcome<String> {
+        let command = Command::Pool(PoolCommand::SetReserve(
+            fs,
+            bytes.div_ceil(BLOCK_SIZE as u64),
+        ));
+        let mut after = Config::clone(&self.base.config());
+        if let Applied::Refused(why) = after.apply(&command) {
+            return Err(Failure::new(why));
+        }
+
+        let name = after.filesystems[&fs].name.clone();
+        let reserve = after.reserve_of(fs);
+        let is_met = move |config: &Config| config.size_of(fs) >= reserve;
+        let plan = move |config: &Config| {
+            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs))))
+                .map_err(|why| {
+                    let size = human(config.size_of(fs) * BLOCK_SIZE as u64);
+                    Failure::new(format!(
+                        "the file system has {size}, and cannot get the rest of that reserve: \
+                         {why}"
+                    ))
+                })
+        };
+
+        if !is_met(&after) {
+            let growth = plan(&after)?;
+            after.apply(&growth);
+            self.require_space_for(&name, &self.base.config(), &after)
+                .await?;
+        }
+
+        if !dry_run {
+            let topic = self.clone();
+            in_full(async move {
+                // In this order, a failure records no reserve that the file system lacks.
+                if !is_met(&topic.base.config()) {
+                    topic.redundancy.carry_out(plan, is_met).await?;
+                }
+                topic.base.propose(command).await.map(drop)
+            })
+            .await?;
+        }
+
+        let keeps = if dry_run { "would keep" } else { "keeps" };
+        Ok(match reserve {
+            0 => format!("file system {name} {keeps} no reserve"),
+            _ => format!(
+                "file system {name} {keeps} at least {} of the pool",
+                human(reserve * BLOCK_SIZE as u64)
+            ),
+        })
+    }
+
+    /// Deletes a file system that no node has mounted.
+    pub async fn fs_delete(
+        self: &Arc<Self>,
+        name: &str,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        self.base.until_member().await?;
+        let fs = find_fs(&self.base.config(), name)?;
+        self.mounts.require_unmounted(name).await?;
+        if self
+            .redundancy
+            .change(Command::FsDelete { fs }, how, answers)
+            .await?
+            .is_none()
+        {
+            return Ok("nothing was changed".into());
+        }
+
+        Ok(format!(
+            "file system {name} is deleted; its space becomes free soon"
+        ))
+    }
+
+    /// Refuses a growth after which the configuration no longer fits on the disks.
+    async fn require_space_for(&self, name: &str, before: &Config, after: &Config) -> Outcome<()> {
+        if self.base.has_space_for(before).await && !self.base.has_space_for(after).await {
+            bail!(
+                "{name} cannot grow: it would have so many parts that the disks have no room for \
+                 a copy of the configuration, which 'pulsar salvage' needs. Grow by more at a time"
+            );
+        }
+        Ok(())
+    }
+
+    /// Grows a file system while it is in use.
+    pub async fn fs_grow(
+        self: &Arc<Self>,
+        name: &str,
+        size: Option<u64>,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        self.base.until_member().await?;
+        let before = self.base.config();
+        let fs = find_fs(&before, name)?;
+        if let Some(limit) = before.limit_of(fs) {
+            let limit = limit.zip(size).map(|(blocks, more)| {
+                blocks
+                    .saturating_mul(BLOCK_SIZE as u64)
+                    .saturating_add(more)
+            });
+            return self
+                .fs_set(name, FsSetting::Limit(limit), dry_run, answers)
+                .await;
+        }
+
+        let nodes = before.filesystems[&fs].copies;
+        let blocks = size.map(|size| size.div_ceil(BLOCK_SIZE as u64));
+        let refusal = move |name: &str, why| {
+            format!(
+                "{name} cannot grow: {why}. It needs free space on {nodes} nodes, one for each \
+                 copy"
+            )
+        };
+        let owned = name.to_owned();
+        let mut after = Config::clone(&before);
+        let plan = move |config: &Config| {
+            planner::enlargement(config, fs, blocks)
+                .map_err(|why| Failure::new(refusal(&owned, why)))
+        };
+        if let Applied::Refused(why) = after.apply(&plan(&before)?) {
+            return Err(Failure::new(refusal(name, why)));
+        }
+
+        self.require_space_for(name, &before, &after).await?;
+        if !dry_run {
+            let topic = self.clone();
+            let old_size = before.size_of(fs);
+            in_full(async move {
+                topic
+                    .redundancy
+                    .carry_out(plan, |config| config.size_of(fs) != old_size)
+                    .await
+            })
+            .await?;
+        }
+
+        let shown = |config: &Config| human(config.size_of(fs) * BLOCK_SIZE as u64);
+        let has = if dry_run { "would grow" } else { "has grown" };
+        Ok(format!(
+            "file system {name} {has} from {} to {}",
+            shown(&before),
+            shown(&after)
+        ))
+    }
+}

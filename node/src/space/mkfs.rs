@@ -1,0 +1,155 @@
+//! Creates a file system.
+
+use crate::space::SpaceTopic;
+use cluster::config::{Choice, Command, Sizing};
+use cluster::planner::{self, NewFs};
+use cluster::{BLOCK_SIZE, Config, FsId};
+use failure::{Context, Failure, Outcome, bail};
+use fs::{FileSystem, FormatParams};
+use reports::size::human;
+
+/// How a new file system gets its space. Sizes are in bytes.
+#[derive(Clone, Copy)]
+pub enum Space {
+    /// It takes space as it fills, up to a limit.
+    Pooled(Option<u64>),
+    /// It takes this much at once, or everything.
+    Reserved(Option<u64>),
+    /// It takes everything except the space for a lost node's copies.
+    WithSpare,
+}
+
+impl SpaceTopic {
+    async fn create(
+        &self,
+        name: &str,
+        copies: u8,
+        space: Space,
+        spread: Option<String>,
+        choice: Choice,
+    ) -> Outcome<FsId> {
+        let blocks = |bytes: Option<u64>| bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64));
+        self.base.until_member().await?;
+        if choice != Choice::default() {
+            self.redundancy.require_classes().await?;
+        }
+
+        let mut new = NewFs {
+            name: name.into(),
+            uuid: self.base.host.random(),
+            copies,
+            sizing: Sizing::Reserved(None),
+            spread,
+            choice,
+        };
+        new.sizing = match space {
+            Space::Pooled(limit) => Sizing::Pooled(blocks(limit)),
+            Space::Reserved(size) => Sizing::Reserved(blocks(size)),
+            Space::WithSpare => {
+                planner::creation(&self.base.config(), &new).map_err(Failure::new)?;
+                let Some(size) = self.base.config().size_with_spare(&new) else {
+                    let nodes = u32::from(copies) + 1;
+                    bail!(
+                        "--spare with {copies} copies needs disks with free space on {nodes} \
+                         running nodes, so that one of them can be lost"
+                    );
+                };
+                Sizing::Reserved(Some(size))
+            }
+        };
+
+        let made = |config: &Config| {
+            config
+                .filesystems
+                .iter()
+                .find(|(_, fs)| fs.uuid == new.uuid)
+                .map(|(id, _)| *id)
+        };
+        self.redundancy
+            .carry_out(
+                |config| planner::creation(config, &new).map_err(Failure::new),
+                |config| made(config).is_some(),
+            )
+            .await?;
+        made(&self.base.config()).ok_or_else(|| {
+            Failure::new(format!(
+                "this node does not know file system {name} yet; try again"
+            ))
+        })
+    }
+
+    /// Creates a file system. If an earlier mkfs was interrupted, completes it.
+    pub async fn mkfs(
+        &self,
+        name: &str,
+        copies: u8,
+        space: Space,
+        spread: Option<String>,
+        choice: Choice,
+    ) -> Outcome<String> {
+        self.base.until_member().await?;
+        let id = match self
+            .base
+            .config()
+            .fs_named(name)
+            .filter(|(_, f)| !f.formatted)
+        {
+            Some((interrupted, _)) => interrupted,
+            None => self.create(name, copies, space, spread, choice).await?,
+        };
+        let config = self.base.config();
+        let Some(info) = config.filesystems.get(&id) else {
+            bail!("this node does not know file system {name} yet; try again")
+        };
+
+        let hash_key = self.base.host.random();
+        let now = fs::Time::from_nanos(self.base.host.wall_ns());
+        let params = FormatParams {
+            uuid: info.uuid,
+            hash_key,
+            label: name.into(),
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            now,
+        };
+        FileSystem::format(&self.base.sld().disk(id), &params)
+            .await
+            .context(|| format!("cannot create file system {name}"))?;
+        self.base.propose(Command::FsFormatted { fs: id }).await?;
+
+        let blocks = config.size_of_part(id.into()) + config.space_promised_to(id);
+        let size = human(blocks * BLOCK_SIZE as u64);
+        let size = if config.limit_of(id).is_some() {
+            format!("up to {size} from the pool")
+        } else {
+            format!("{size} reserved")
+        };
+        let copies = if info.copies == 1 {
+            "1 copy".into()
+        } else {
+            format!("{} copies", info.copies)
+        };
+        let classes = describe_choice(&config, id, name);
+        Ok(format!(
+            "created file system {name}: {size}, {copies} of every block; mount it with 'mount -t \
+             pulsarfs {name} DIR'{classes}"
+        ))
+    }
+}
+
+/// Further lines about the classes that a new file system uses.
+fn describe_choice(config: &Config, fs: FsId, name: &str) -> String {
+    let choice = config.choice_of(fs);
+    let structures = choice.structures.map_or(String::new(), |class| {
+        format!("\nits inodes and directories lie on disks of class {class}")
+    });
+    match choice.data {
+        Some(class) => format!("\nits data lies on disks of class {class}{structures}"),
+        None if config.is_mixed() => format!(
+            "{structures}\nthe pool has SSDs and HDDs, and without --class the data lies \
+             on both; 'pulsar fs set {name} class=ssd' or 'class=hdd' still chooses one"
+        ),
+        None => structures,
+    }
+}

@@ -1,0 +1,493 @@
+//! Sets and reports quotas, and counts their use after a crash.
+//!
+//! Invariants:
+//! - Only the holder of one token counts, and only the holder of another one changes projects.
+//! - A first limit is set after the count of its account, unless its directory is empty.
+//! - A command returns after all nodes have returned their old shares.
+//!
+//! Excludes: the accounts and the shares (`fs::quota`).
+
+pub(super) mod accounts;
+pub(super) mod jobs;
+pub(super) mod lost_limits;
+pub(super) mod volumes;
+
+use crate::base::task_locks::{Task, begin_projects, mark};
+use crate::base::{Answers, in_full, tell};
+use crate::space::SpaceTopic;
+use crate::space::tenancies::CurrentTenants;
+use cluster::FsId;
+use failure::{Context, Outcome, bail};
+use fs::quota::{Account, Limit, Who};
+use fs::upkeep::check::Progress;
+use fs::{FileSystem, FsError, Ino};
+use reports::answer::Answer;
+use reports::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
+use reports::status::{BLOCK, SCHEMA_VERSION};
+use sld::Purpose;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between two looks at the free space during a count.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A count stops if less than this part of the space is available, because its snapshot could make
+/// overwrites and removals fail.
+const COUNT_NEEDS: u64 = 200;
+
+/// The account of an owner. `None` for a directory that has none.
+async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
+    Ok(match subject {
+        Subject::Root => Some(Who::Project(0)),
+        Subject::Directory(dir) => fs
+            .project_at(fs.inode_with(dir))
+            .await
+            .context(|| "cannot use the directory".into())?
+            .map(Who::Project),
+        Subject::User(id) => Some(Who::User(id.unwrap_or(Who::EVERY))),
+        Subject::Group(id) => Some(Who::Group(id.unwrap_or(Who::EVERY))),
+    })
+}
+
+/// The account of an owner, if it has a limit. Such an account has been counted.
+async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
+    let accounts = fs
+        .accounts()
+        .await
+        .context(|| "cannot read the accounts".into())?;
+    let who = if accounts.is_empty() {
+        None
+    } else {
+        who_is(fs, subject).await?
+    };
+    Ok(who.filter(|who| {
+        accounts.iter().any(|(own, account)| {
+            own == who && account.limit.unwrap_or_default() != Limit::default()
+        })
+    }))
+}
+
+/// `None` for the account of a directory that is gone, and for an account without use or limit.
+async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<QuotaStatus> {
+    let limit = account.limit.unwrap_or_default();
+    let id = |id| (id != Who::EVERY).then_some(id);
+    let (subject, path) = match who {
+        Who::Project(0) => (Subject::Root, Some("/".into())),
+        Who::Project(_) => {
+            let project = account.project.filter(|project| !project.is_dissolved)?;
+            fs.attributes(project.dir)
+                .await
+                .ok()
+                .filter(|dir| dir.generation == project.generation)?;
+            let path = fs.path_of(project.dir).await.ok()??;
+            (
+                Subject::Directory(fs.number_of(project.dir)),
+                Some(format!("/{}", String::from_utf8_lossy(&path))),
+            )
+        }
+        _ if account.used.files == 0 && limit == Limit::default() => return None,
+        Who::User(user) => (Subject::User(id(user)), None),
+        Who::Group(group) => (Subject::Group(id(group)), None),
+    };
+
+    let [blocks, files] =
+        [account.used.blocks, account.used.files].map(|used| used.try_into().unwrap_or(0));
+    let limit_bytes = limit.blocks.map(|blocks| blocks.saturating_mul(BLOCK));
+    Some(QuotaStatus {
+        subject,
+        path,
+        used_bytes: blocks * BLOCK,
+        limit_bytes,
+        files,
+        limit_files: limit.files,
+    })
+}
+
+async fn require_space_to_count(fs: &FileSystem) -> Outcome<()> {
+    if fs
+        .disk()
+        .usage()
+        .await
+        .is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS)
+    {
+        bail!("the count of the quotas needs 0.5 % of free space; remove some files");
+    }
+    Ok(())
+}
+
+async fn until_full(fs: &FileSystem) -> Outcome<()> {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        require_space_to_count(fs).await?;
+    }
+}
+
+/// Gives a directory a project, unless it has one.
+async fn make_project(
+    topic: &SpaceTopic,
+    id: FsId,
+    fs: &FileSystem,
+    dir: Ino,
+    purpose: Purpose,
+    progress: Progress<'_>,
+) -> Outcome<Who> {
+    let _lock = begin_projects(id, fs, progress).await?;
+    if let Some(who) = who_is(fs, Subject::Directory(fs.number_of(dir))).await? {
+        return Ok(who);
+    }
+    let tenants = CurrentTenants { topic, fs: id };
+    let project = fs
+        .add_project(dir, &tenants)
+        .await
+        .context(|| "cannot change the quota".into())?;
+    mark(fs, purpose, progress)
+        .await
+        .map(|()| Who::Project(project))
+}
+
+fn cannot_change() -> String {
+    "cannot change the quota".into()
+}
+
+async fn set_limit(fs: &FileSystem, who: Who, bytes: NewLimit, files: NewLimit) -> Outcome<()> {
+    let change = |old: Limit| {
+        Some(Limit {
+            blocks: bytes.after(old.blocks, BLOCK),
+            files: files.after(old.files, 1),
+        })
+    };
+    fs.change_limit(who, &change).await.context(cannot_change)
+}
+
+impl SpaceTopic {
+    /// Carries out an order for the quotas of a file system.
+    pub async fn order_quotas(
+        self: &Arc<Self>,
+        name: &str,
+        order: QuotaOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        self.snapshots
+            .unless_out(
+                name,
+                answers,
+                Box::pin(self.follow_quota_order(name, order, answers)),
+            )
+            .await
+    }
+
+    async fn follow_quota_order(
+        self: &Arc<Self>,
+        name: &str,
+        order: QuotaOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let shown = match order {
+            QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
+            QuotaOrder::Set { subject, .. } => Some(subject),
+            QuotaOrder::Acknowledge => {
+                return lost_limits::acknowledge(name, id, fs, answers).await;
+            }
+            QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => {
+                bail!("{name} has no quotas")
+            }
+            QuotaOrder::Recount | QuotaOrder::Remove(_) => None,
+        };
+
+        let topic = self.clone();
+        let changed = fs.clone();
+        let answers = answers.clone();
+        in_full(async move {
+            topic
+                .change_quotas(id, &changed, order, &mut tell(&answers))
+                .await
+        })
+        .await?;
+        match order {
+            QuotaOrder::Remove(_) => Ok(Answer::done("the quota is removed")),
+            _ => self.list_quotas(&fs, shown).await.map(Answer::Quotas),
+        }
+    }
+
+    /// The accounts that use more than their limits allow. It returns none if it cannot read them.
+    pub async fn accounts_above_limits(&self, fs: &FileSystem) -> Vec<QuotaStatus> {
+        let is_above = |account: &QuotaStatus| {
+            account
+                .limit_bytes
+                .is_some_and(|limit| account.used_bytes > limit)
+                || account
+                    .limit_files
+                    .is_some_and(|limit| account.files > limit)
+        };
+        self.list_quotas(fs, None)
+            .await
+            .unwrap_or_default()
+            .accounts
+            .into_iter()
+            .filter(is_above)
+            .collect()
+    }
+
+    /// The accounts with the newest changes of all nodes.
+    pub(crate) async fn list_quotas(
+        &self,
+        fs: &FileSystem,
+        only: Option<Subject>,
+    ) -> Outcome<QuotaList> {
+        let what = || "cannot read the accounts".to_owned();
+        let mut list = QuotaList {
+            schema_version: SCHEMA_VERSION,
+            ..QuotaList::default()
+        };
+        if !fs.has_quotas() {
+            return Ok(list);
+        }
+
+        let wanted = if let Some(subject) = only {
+            Some(who_is(fs, subject).await?)
+        } else {
+            None
+        };
+        fs.recall_shares().await.context(what)?;
+
+        for (who, account) in fs.accounts().await.context(what)? {
+            if wanted.is_none_or(|wanted| wanted == Some(who)) {
+                list.accounts.extend(status_of(fs, who, &account).await);
+            }
+        }
+
+        Ok(QuotaList {
+            is_counting: self.needs_count(fs).await.context(what)?,
+            ..list
+        })
+    }
+
+    async fn change_quotas(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        order: QuotaOrder,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
+        self.base.until_member().await?;
+        if let QuotaOrder::Set {
+            subject,
+            bytes,
+            files,
+        } = order
+            && let Some(who) = self
+                .account_without_count(id, fs, subject, progress)
+                .await?
+        {
+            self.note_limit_kind(id, who).await?;
+            set_limit(fs, who, bytes, files).await?;
+            return fs.recall_shares().await.context(cannot_change);
+        }
+
+        let _lock = Task::Quotas.task_lock(id, fs, progress).await?;
+        match order {
+            QuotaOrder::Set {
+                subject,
+                bytes,
+                files,
+            } => {
+                let who = self.counted_account(id, fs, subject, progress).await?;
+                self.note_limit_kind(id, who).await?;
+                set_limit(fs, who, bytes, files).await?;
+            }
+            QuotaOrder::Remove(subject) => self.remove_quota(id, fs, subject, progress).await?,
+            QuotaOrder::Recount => {
+                fs.call_for_count().await.context(cannot_change)?;
+                self.complete_accounts(id, fs, progress).await?;
+            }
+            QuotaOrder::List(_) | QuotaOrder::Acknowledge => {}
+        }
+
+        fs.recall_shares().await.context(cannot_change)
+    }
+
+    /// Finds or makes the account of a subject, if its new limit need not wait for a count.
+    async fn account_without_count(
+        &self,
+        id: FsId,
+        fs: &FileSystem,
+        subject: Subject,
+        progress: Progress<'_>,
+    ) -> Outcome<Option<Who>> {
+        // After a crash, refusals come early until the count ends. So a higher limit must not wait
+        // for that count.
+        if let Some(who) = limited_account(fs, subject).await? {
+            return Ok(Some(who));
+        }
+
+        // After a repair, only a count tells which numbers of projects are in use.
+        if let Subject::Directory(dir) = subject
+            && fs.has_quotas()
+            && fs.has_no_names(fs.inode_with(dir)).await == Ok(true)
+            && fs.lost_limits().await.is_ok_and(|lost| lost.is_empty())
+        {
+            let dir = fs.inode_with(dir);
+            let project = make_project(self, id, fs, dir, Purpose::Ordinary, progress).await?;
+            return Ok(Some(project));
+        }
+        Ok(None)
+    }
+
+    /// Finds or makes the account of a subject, and completes its count. The caller holds the token
+    /// of the count.
+    async fn counted_account(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        subject: Subject,
+        progress: Progress<'_>,
+    ) -> Outcome<Who> {
+        if self.base.config().snapshots_of(id).quota_file.is_none() {
+            require_space_to_count(fs).await?;
+            let file = fs.make_quota_file().await.context(cannot_change)?;
+            self.snapshots.snapshot_for_count(id, Some(file)).await?;
+        }
+
+        // A new project may lie in one whose marking a crash has interrupted. And a count that
+        // fails now leaves no border.
+        self.complete_accounts(id, fs, progress).await?;
+        let who = match (who_is(fs, subject).await?, subject) {
+            (None, Subject::Directory(dir)) => {
+                make_project(self, id, fs, fs.inode_with(dir), Purpose::Upkeep, progress).await?
+            }
+            (who, _) => who.unwrap_or(Who::Project(0)),
+        };
+        self.complete_accounts(id, fs, progress).await?;
+        Ok(who)
+    }
+
+    /// The caller holds the token of the count.
+    async fn remove_quota(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        subject: Subject,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
+        let Some(who) = who_is(fs, subject).await? else {
+            bail!("the directory has no quota of its own; see 'pulsar quota list'");
+        };
+        let Who::Project(project @ 1..) = who else {
+            return fs.change_limit(who, &|_| None).await.context(cannot_change);
+        };
+
+        self.snapshots.delete_counts(id).await?;
+        let task_lock = begin_projects(id, fs, progress).await?;
+        if let Subject::Directory(dir) = subject {
+            self.snapshots
+                .require_unneeded_border(id, fs, fs.inode_with(dir))
+                .await?;
+        }
+        let tenants = CurrentTenants {
+            topic: self,
+            fs: id,
+        };
+        fs.dissolve_project(project, &tenants)
+            .await
+            .context(cannot_change)?;
+        fs.recall_shares().await.context(cannot_change)?;
+        mark(fs, Purpose::Upkeep, progress).await?;
+        drop(task_lock);
+
+        // A full file system must get rid of a quota too. The upkeep counts when there is space.
+        if require_space_to_count(fs).await.is_ok() {
+            self.complete_accounts(id, fs, progress).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
+    pub(crate) async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
+        let slots = fs.open_slots().await?;
+        let config = self.base.config();
+        Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
+    }
+
+    /// Ends all markings, and counts if the quota file calls for it. The caller holds the token of
+    /// [`Task::Quotas`].
+    pub(crate) async fn complete_accounts(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
+        // A marking takes no space, unless the snapshot of an earlier count is left.
+        self.snapshots.delete_counts(id).await?;
+        drop(begin_projects(id, fs, progress).await?);
+        let counted = self.count(id, fs, progress).await;
+        self.snapshots.delete_counts(id).await.and(counted)
+    }
+
+    /// Removes the accounts of directories that are gone for good.
+    pub(crate) async fn forget_accounts(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
+        let what = || "the accounts are out of reach".to_owned();
+        self.note_older_limits(id, fs).await?;
+        let dead = fs.dead_projects().await.context(what)?;
+        if dead.is_empty() {
+            return Ok(());
+        }
+
+        let _lock = Task::Quotas.task_lock(id, fs, &mut |_, _, _| {}).await?;
+        // Only an exact account proves that no inode names its project.
+        fs.recall_shares().await.context(what)?;
+        if self.needs_count(fs).await.context(what)? {
+            Ok(())
+        } else {
+            fs.forget_projects(&dead).await.context(what)
+        }
+    }
+
+    async fn count(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
+        let what = || "cannot count the files".to_owned();
+        let slots = fs.open_slots().await.context(what)?;
+        let before = self.base.config();
+        if !slots.iter().any(|slot| before.has_ended(*slot)) {
+            return Ok(());
+        }
+
+        require_space_to_count(fs).await?;
+        let counted = async {
+            let snapshot = self.snapshots.snapshot_for_count(id, None).await?;
+            fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress)
+                .await
+                .context(what)
+        };
+        tokio::select! {
+            biased;
+            counted = counted => counted,
+            full = until_full(fs) => full,
+        }
+    }
+
+    /// Settles this node's changes for good, so that the end of this daemon calls for no count.
+    pub async fn close_accounts(&self) {
+        for fs in self.mounts.opened() {
+            if let Err(error) = fs.tend_shares(true).await {
+                tracing::warn!(
+                    %error,
+                    "cannot settle the quotas, so the cluster will count them again"
+                );
+            }
+        }
+    }
+
+    /// Gives this node's shares back, because another node needs them.
+    pub(crate) async fn return_shares(&self, id: FsId, only: Option<Who>) {
+        let Some(fs) = self.mounts.if_open(id) else {
+            return;
+        };
+        if let Err(error) = fs.return_shares(only).await {
+            tracing::warn!(%error, "cannot return this node's shares of the quotas");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Finds the volumes that have no quota, as those from a replica or a backup. No account names
+//! them.
+//!
+//! Invariant: the search costs an absent node none of its changes.
+
+use crate::space::SpaceTopic;
+use crate::space::quotas::accounts::Accounts;
+use failure::{Context, Outcome};
+use fs::ops::Detail;
+use fs::{DirEntry, FileKind, FileSystem, FsError, Ino};
+use reports::volumes::{CopiedVolumes, FS_NAME, TOP, VolumeStatus, is_name, name_in};
+use sld::Purpose;
+use std::collections::BTreeSet;
+
+/// The most such volumes that the status names for one file system.
+const VOLUMES_MAX: usize = 10_000;
+/// No description comes near this size.
+const SPEC_BYTES_MAX: u32 = 1 << 16;
+
+/// The directory with a volume's files, and whether its description gives it a size.
+async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<(Ino, bool)> {
+    let data = fs.lookup(home, b"data").await?.ino;
+    let spec = fs.lookup(home, b"volume.json").await?.ino;
+    let spec = fs
+        .read_unnoticed(spec, 0, SPEC_BYTES_MAX)
+        .await?
+        .contiguous();
+    Ok((
+        data,
+        serde_json::from_slice::<serde_json::Value>(&spec)
+            .is_ok_and(|spec| spec["size_bytes"].is_u64()),
+    ))
+}
+
+/// The names in the directory of the volumes. An ordinary file system may have a directory of that
+/// name too, so only root may be able to change it, and one entry must be a volume.
+async fn names_in(fs: &FileSystem) -> fs::Result<Vec<String>> {
+    let top = match fs.lookup_path(TOP.trim_end_matches('/').as_bytes()).await {
+        Err(FsError::NotFound) => return Ok(Vec::new()),
+        top => top?,
+    };
+    if top.kind != FileKind::Directory || top.uid != 0 || top.mode & 0o022 != 0 {
+        return Ok(Vec::new());
+    }
+
+    let mut names = Vec::new();
+    let mut homes = Vec::new();
+    let mut note = |entry: DirEntry| {
+        if let Ok(name) = str::from_utf8(&entry.name)
+            && is_name(name)
+        {
+            names.push(name.to_owned());
+            homes.push(entry.ino);
+        }
+        names.len() < VOLUMES_MAX
+    };
+    fs.read_directory_unnoticed(top.ino, 2, &mut note, Detail::Names)
+        .await?;
+
+    for home in homes {
+        match describe(fs, home).await {
+            Ok(_) => return Ok(names),
+            Err(FsError::NotFound | FsError::NotDirectory) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Vec::new())
+}
+
+impl SpaceTopic {
+    /// The volumes that replications have brought into other file systems than [`FS_NAME`].
+    pub async fn copied_volumes(&self) -> Outcome<Vec<CopiedVolumes>> {
+        let config = self.base.config();
+        let mut all = Vec::new();
+        for (id, copy) in &config.filesystems {
+            let Some(role) = config.snapshots_of(*id).sites.role else {
+                continue;
+            };
+            if copy.name == FS_NAME {
+                continue;
+            }
+
+            let (_, fs) = self.mounts.filesystem(&copy.name).await?;
+            let names = names_in(&fs.for_purpose(Purpose::LookUp)).await;
+            let names = names.context(|| format!("cannot look for volumes in {}", copy.name))?;
+            if !names.is_empty() {
+                all.push(CopiedVolumes {
+                    fs: copy.name.clone(),
+                    is_promoted: !role.is_read_only(),
+                    names,
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    /// The volumes of a file system that lack a quota. The `accounts` spare it a look at the
+    /// others.
+    pub async fn volumes_without_quota(
+        &self,
+        name: &str,
+        accounts: &Accounts,
+    ) -> Outcome<Vec<VolumeStatus>> {
+        let (id, fs) = self.mounts.filesystem(name).await?;
+        let what = || "cannot list the volumes".to_owned();
+        let fs = fs.for_purpose(Purpose::LookUp);
+        let accounts = accounts.directories();
+        let mut homes = Vec::new();
+        let known = BTreeSet::from_iter(
+            accounts
+                .iter()
+                .filter_map(|account| name_in(account.path.as_deref()?)),
+        );
+        let mut note = |entry: DirEntry| {
+            let name = str::from_utf8(&entry.name)
+                .ok()
+                .filter(|name| is_name(name) && !known.contains(name));
+            homes.extend(name.map(|name| (name.to_owned(), entry.ino)));
+            homes.len() < VOLUMES_MAX
+        };
+
+        match fs.lookup_path(TOP.as_bytes()).await {
+            Err(FsError::NotFound) => {}
+            top => fs
+                .read_directory_unnoticed(top.context(what)?.ino, 2, &mut note, Detail::Names)
+                .await
+                .context(what)?,
+        }
+
+        // A volume may be newer than the caller's accounts.
+        let newest = if homes.is_empty() {
+            Vec::new()
+        } else {
+            fs.accounts().await.context(what)?
+        };
+        let projects = newest
+            .into_iter()
+            .filter_map(|(_, account)| account.project.filter(|project| !project.is_dissolved));
+        let limited = BTreeSet::from_iter(projects.map(|project| project.dir));
+        let mut all = Vec::new();
+        let is_writable = !self.base.config().snapshots_of(id).sites.is_read_only();
+
+        for (own, home) in homes {
+            if let Some((_, has_size)) = describe(&fs, home)
+                .await
+                .ok()
+                .filter(|(data, _)| !limited.contains(data))
+            {
+                all.push(VolumeStatus {
+                    fs: name.into(),
+                    name: own,
+                    lacks_limit: has_size && is_writable,
+                    ..VolumeStatus::default()
+                });
+            }
+        }
+
+        Ok(all)
+    }
+}
