@@ -56,7 +56,7 @@ impl DiskTopic {
             .await
             .context(what)?;
 
-        // A label that was ahead may stem from a history that this node has given up.
+        // A label that was ahead may stem from a lineage that this node has given up.
         let is_clear = size.blocks <= info.blocks;
         let grow = PoolCommand::GrowDisk {
             disk,

@@ -105,7 +105,7 @@ impl SnapshotTopic {
         }
 
         // A snapshot point could meet a replica in the middle of a stream, and its source could
-        // fill it to get an administrator's history deleted.
+        // fill it to get an administrator's snapshots deleted.
         if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
             return Ok(());
         }

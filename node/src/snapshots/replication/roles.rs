@@ -13,7 +13,7 @@ use reports::events::Kind;
 use reports::rules::schedule::{self, Periods};
 use reports::snapshots::NextRun;
 
-/// The history of a replica whose administrator has chosen none.
+/// The schedule of a replica whose administrator has chosen none.
 const DEFAULT_SCHEDULE: Schedule = Schedule {
     hourly: 6,
     daily: 7,
