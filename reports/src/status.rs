@@ -133,9 +133,9 @@ impl SpaceUse {
         (self.size_bytes / 20).saturating_sub(self.size_bytes.saturating_sub(self.used_bytes))
     }
 
-    fn is_full(&self, has_floor: bool) -> bool {
-        let for_removals = if has_floor {
-            sld::blocks::allocator::floor_of(self.size_bytes)
+    fn is_full(&self, has_snapshots: bool) -> bool {
+        let for_removals = if has_snapshots {
+            sld::blocks::allocator::Floor::High.of(self.size_bytes)
         } else {
             0
         };

@@ -380,14 +380,13 @@ pub enum Use {
     Scattered,
 }
 
-/// How much an allocation must leave of the blocks that a file system with snapshots keeps for
-/// removals.
+/// How much an allocation must leave of the blocks that a file system keeps for removals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReserveLeft {
     /// It may take the last block.
     #[default]
     Nothing,
-    /// It may take half of the reserve.
+    /// It may take half of the larger reserve that a file system with snapshots has.
     Half,
     /// It may not touch the reserve.
     All,
@@ -546,8 +545,8 @@ pub trait Disk: StoredBlocks + LossReports + Any {
         count: u32,
     ) -> BoxFuture<'_, Result<Extent, DiskError>>;
 
-    /// Like `alloc`, but may also take the last blocks, which a file system with snapshots keeps
-    /// for removals. It fails if less than `left` of them would stay.
+    /// Like `alloc`, but may also take the last blocks, which a file system keeps for removals.
+    /// It fails if less than `left` of them would stay.
     fn alloc_from_reserve(
         &self,
         left: ReserveLeft,

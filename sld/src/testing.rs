@@ -15,7 +15,7 @@ use crate::api::{
     FlushTarget, LossReports, Mode, ObjectId, Operation, Purpose, ReserveLeft, StoredBlocks,
     TokenSet, Upcalls, Usage, Use, Want, Write, WriteId, ZEROS, newer_by_tags,
 };
-use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
+use crate::blocks::allocator::{Allocator, Floor, Outcome};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
 use cluster::config::{Level, Life, Revert, Snapshots, Title};
@@ -657,8 +657,8 @@ impl Disk for MemoryDisk {
     ) -> BoxFuture<'_, Result<Extent, DiskError>> {
         Box::pin(async move {
             let mut state = self.shared.state.lock();
-            let has_floor = has_floor(&state.timeline.snapshots);
-            state.allocator.set_floor(has_floor);
+            let floor = Floor::under(&state.timeline.snapshots);
+            state.allocator.set_floor(floor);
             state.allocator.lower_floor(left);
             state.alloc(use_, near, count).ok_or(DiskError::NoSpace)
         })
@@ -666,8 +666,8 @@ impl Disk for MemoryDisk {
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
         let mut state = self.shared.state.lock();
-        let has_floor = has_floor(&state.timeline.snapshots);
-        state.allocator.set_floor(has_floor);
+        let floor = Floor::under(&state.timeline.snapshots);
+        state.allocator.set_floor(floor);
         state.alloc(use_, near, count)
     }
 
@@ -814,11 +814,7 @@ impl Disk for MemoryDisk {
                     blocks: sum.blocks + u64::from(space.blocks),
                     free: sum.free + u64::from(space.free),
                     for_removals: sum.for_removals
-                        + if has_floor(&state.timeline.snapshots) {
-                            floor_of(space.blocks.into())
-                        } else {
-                            0
-                        },
+                        + Floor::under(&state.timeline.snapshots).of(space.blocks.into()),
                     ..sum
                 }))
         })

@@ -553,7 +553,7 @@ impl Runner<'_> {
         self.send(course, &stream).await
     }
 
-    /// A file system that has filled without a snapshot has kept no blocks for removals, so nobody
+    /// A file system that has filled without a snapshot has kept few blocks for removals, so nobody
     /// could empty it under a first one. One with a snapshot must run, because only that frees its
     /// removed files.
     async fn require_space(&self) -> Outcome<()> {
@@ -564,9 +564,10 @@ impl Runner<'_> {
             .usage()
             .await
             .context(|| "the free space is unknown".into())?;
+        let snapshots = self.fs.fs.disk().snapshots();
         if !usage.is_partial
-            && usage.for_removals == 0
-            && usage.free < FREE_BLOCKS_MIN.min(usage.blocks / BLOCKS_PER_FREE_BLOCK)
+            && snapshots.shown().next().is_none()
+            && usage.available() < FREE_BLOCKS_MIN.min(usage.blocks / BLOCKS_PER_FREE_BLOCK)
         {
             bail!("the source is full; remove some files");
         }

@@ -15,6 +15,7 @@ use crate::store::directory::{Bucket, Entry, check_name};
 use crate::store::format::Time;
 use crate::store::inode::{APPEND_ONLY, FileKind, IMMUTABLE, Ino, Inode, Parent};
 use crate::store::parents;
+use crate::store::transaction::Duty;
 use bytes::Bytes;
 use cluster::{BlockNo, BoxFuture};
 use nix::libc;
@@ -158,6 +159,12 @@ impl FileSystem {
             {
                 locks.retry(work);
                 continue;
+            }
+
+            // A file that enters a directory quota must respect its limit.
+            let replaces = displaced.is_some() || new.damage.is_some();
+            if flags == RenameFlags::Replace && replaces && project.is_none() {
+                work.tx.set_duty(Duty::Removal);
             }
 
             let naming = displaced.map_or(Naming::Move, |_| Naming::Replacement);

@@ -1,6 +1,7 @@
 mod crash;
 mod deep;
 pub(crate) mod exhaustive;
+mod full;
 mod removal;
 
 use super::*;

@@ -22,7 +22,7 @@ use crate::store::format::{
 use crate::store::inode::{
     APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IMMUTABLE, Inode,
 };
-use crate::store::transaction::{Source, Transaction};
+use crate::store::transaction::{Duty, Source, Transaction};
 use crate::{FileSystem, FsError, Ino, Result, acl};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, VecMap};
@@ -385,7 +385,15 @@ impl FileSystem {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
-        let changed = change_attributes(&mut tx, &mut inode, change).await?;
+        let mut attributes = all(tx.source(), &inode).await?;
+        let old_len = total_len(&attributes);
+        change(&mut inode, &mut attributes)?;
+        if total_len(&attributes) < old_len {
+            // The attributes that stay need new blocks before the old ones are free.
+            tx.set_duty(Duty::Removal);
+        }
+
+        let changed = store_attributes(&mut tx, &mut inode, &attributes).await?;
         inode.ctime = next_timestamp(self.now(), inode.ctime);
         changed.write(&mut tx, &inode);
         tx.record(|| Change::attrib(&inode));
@@ -422,8 +430,25 @@ pub(super) async fn change_attributes(
 ) -> Result<Changed> {
     let mut attributes = all(tx.source(), inode).await?;
     change(inode, &mut attributes)?;
-    inode.flags = flags_for(inode, &attributes);
-    let (inline, stream) = place(&attributes, inode.attributes_space(tx.features()));
+    store_attributes(tx, inode, &attributes).await
+}
+
+/// The number of bytes in the names and values.
+fn total_len(attributes: &Attributes) -> usize {
+    attributes
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum()
+}
+
+/// Replaces all attributes of an inode. The caller must write the inode.
+async fn store_attributes(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+    attributes: &Attributes,
+) -> Result<Changed> {
+    inode.flags = flags_for(inode, attributes);
+    let (inline, stream) = place(attributes, inode.attributes_space(tx.features()));
     if stream.len() > ATTRIBUTE_BLOCKS_MAX * STREAM_LEN {
         return Err(FsError::NoSpace);
     }

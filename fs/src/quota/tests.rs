@@ -922,6 +922,60 @@ async fn a_full_quota_leaves_reserved_space_writable() {
     nodes.require_exact("at the limit").await;
 }
 
+/// The first holes that the inode cannot list cost more blocks than they free.
+#[tokio::test]
+async fn an_exceeded_quota_allows_punches() {
+    let nodes = Nodes::new(2, 2048).await;
+    let fs = nodes.get(0);
+    let image = file(&fs, 1, fs.root(), "image").await.unwrap();
+    append(&fs, image, 1000).await.unwrap();
+    nodes.limit(Who::User(1), Some(10), None).await;
+
+    let block = BLOCK_SIZE as u64;
+    for hole in 0..500 {
+        let fs = nodes.get(hole % 2);
+        let punched = fs.allocate(image, Allocate::Punch, 2 * hole as u64 * block, block, true);
+        assert_eq!(punched.await, Ok(()), "hole {hole}");
+    }
+    nodes.require_exact("punched").await;
+}
+
+/// A name has two entries during such a rename, which can split a leaf of the directory.
+#[tokio::test]
+async fn an_exceeded_quota_allows_replacing_renames() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let limited = nodes.dir(fs.root(), "limited").await;
+    let name = |number: usize| format!("{number:0200}");
+    let mut dirs = Vec::new();
+    for count in 2..24 {
+        let dir = nodes.dir(limited, &count.to_string()).await;
+        for number in 0..count {
+            file(&fs, 1, dir, &name(number)).await.unwrap();
+        }
+        dirs.push(dir);
+    }
+    file(&fs, 1, fs.root(), &name(0)).await.unwrap();
+    let project = nodes.project(limited).await;
+    nodes.limit(Who::Project(project), Some(10), None).await;
+
+    let replace = async |from, to| {
+        let old = name(0);
+        let new = name(1);
+        let flags = RenameFlags::Replace;
+        fs.rename(&ROOT, from, old.as_bytes(), to, new.as_bytes(), flags)
+            .await
+    };
+    let from_outside = fs.lookup(fs.root(), name(0).as_bytes()).await.unwrap();
+    append(&fs, from_outside.ino, 20).await.unwrap();
+    assert_eq!(replace(fs.root(), dirs[0]).await, Err(FsError::OverQuota));
+
+    for dir in dirs {
+        assert_eq!(replace(dir, dir).await, Ok(()));
+    }
+    nodes.require_exact("replaced").await;
+}
+
 #[tokio::test]
 async fn a_marking_takes_no_space() {
     let nodes = Nodes::new(1, 1024).await;

@@ -136,10 +136,11 @@ pub(crate) enum Duty {
     Program,
     /// It keeps old blocks and charges the quotas, but passes their limits.
     Upkeep,
-    /// Like `Upkeep`, for a write into reserved blocks or into a small mapped file. It may take
-    /// half of the blocks for removals.
+    /// Like `Upkeep`, for a write into reserved blocks or into a small mapped file, and for a
+    /// punch that does not only remove blocks. It may take half of the blocks for removals.
     PromisedWrite,
-    /// Like `Upkeep`, for a removal, a truncation or a restore. It may take the last free blocks.
+    /// Like `Upkeep`, for a restore, and for the removal of a name, of data or of an attribute. It
+    /// may take the last free blocks.
     Removal,
     /// It only keeps old blocks, because the quota file may be damaged too. A count follows.
     Repair,

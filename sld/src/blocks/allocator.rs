@@ -43,7 +43,7 @@ mod spread;
 mod streams;
 mod wishes;
 
-pub use floor::{floor_of, has_floor};
+pub use floor::Floor;
 pub use holes::{HOLE_BLOCKS, has_run};
 pub use spread::Disks;
 pub use streams::{Peers, STRIDE};
@@ -96,8 +96,8 @@ struct Region {
     /// A set bit means that the block may be allocated.
     words: Vec<u64>,
     free: u32,
-    /// The number of free blocks that it keeps for removals.
-    floor: u32,
+    /// The number of all its blocks, once it is loaded.
+    blocks: u32,
     cursor: u32,
     busy: BTreeSet<u32>,
     use_: Use,
@@ -238,6 +238,7 @@ pub struct Allocator {
     /// Whether each region serves both uses, because one of them can get no region.
     shared: bool,
     is_compact: bool,
+    floor: Floor,
     /// The part of the floor of each region that allocations must leave.
     floor_left: ReserveLeft,
     /// Mirrors that cannot be written to now. The allocator skips their blocks.
@@ -809,7 +810,7 @@ impl Allocator {
         let r = self.regions.entry(id).or_insert_with(|| Region {
             words: vec![0; WORDS],
             free: 0,
-            floor: 0,
+            blocks: 0,
             cursor: 0,
             busy: BTreeSet::new(),
             use_,
@@ -863,7 +864,7 @@ impl Allocator {
             })
             .collect();
 
-        r.floor = floor::floor_in(blocks.into(), id.1);
+        r.blocks = floor::blocks_in(blocks.into(), id.1);
         r.free = r.words.iter().map(|w| w.count_ones()).sum();
         for (i, free) in changes {
             r.set(i, free);
@@ -964,10 +965,12 @@ impl Allocator {
                 };
                 if *free > known {
                     let leased = self.regions.contains_key(&id);
+                    let continues_stream =
+                        self.is_unused_offer(*free) && self.streams.lead_into(id);
                     all.push((
                         Some(*mirror) != near && near.is_some(),
                         leased,
-                        (!self.streams.lead_into(id, *free), !mine(id)),
+                        (!continues_stream, !mine(id)),
                         std::cmp::Reverse(*free - known),
                         id,
                     ));
@@ -1059,6 +1062,7 @@ impl Allocator {
         let Allocator {
             next_load,
             is_compact,
+            floor,
             floor_left,
             away,
             revision,
@@ -1072,6 +1076,7 @@ impl Allocator {
         *self = Allocator {
             next_load,
             is_compact,
+            floor,
             floor_left,
             away,
             revision,

@@ -12,7 +12,7 @@
 
 use super::disk::{DiskShared, PulsarDisk};
 use crate::api::{DiskError, Extent, FlushTarget};
-use crate::blocks::allocator::has_floor;
+use crate::blocks::allocator::Floor;
 use crate::blocks::young::Young;
 use crate::calls::{Cause, waiting_for};
 use cluster::config::{Attempt, Life, PoolCommand, SnapshotCommand, Snapshots};
@@ -114,7 +114,7 @@ impl DiskShared {
         }
 
         commit_barrier.life = config.life_of(self.node.cluster.local());
-        state.allocator.set_floor(has_floor(snapshots));
+        state.allocator.set_floor(Floor::under(snapshots));
         drop(state);
         self.cache_space.notify_waiters();
     }

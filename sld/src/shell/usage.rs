@@ -5,7 +5,7 @@ use super::fetch::disk_error;
 use super::lease::PATIENCE;
 use super::view::{Scope, is_within_reach};
 use crate::api::{DiskError, Usage};
-use crate::blocks::allocator::{floor_of, has_floor};
+use crate::blocks::allocator::Floor;
 use crate::blocks::search::{Search, SearchResult};
 use crate::calls::{Cause, waiting_for};
 use cluster::config::Purpose;
@@ -185,11 +185,7 @@ impl DiskShared {
             .saturating_sub(state.allocator.pending_count() as u64)
             + state.wb.frees() as u64;
         usage.free = usage.free.min(usage.blocks - usage.free_away);
-        usage.for_removals = if has_floor(config.snapshots_of(self.fs)) {
-            floor_of(usage.blocks)
-        } else {
-            0
-        };
+        usage.for_removals = Floor::under(config.snapshots_of(self.fs)).of(usage.blocks);
 
         // A node that is down changes neither the size nor the used space.
         usage.blocks += pooled_away;

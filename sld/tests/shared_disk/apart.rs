@@ -3,6 +3,7 @@
 use crate::world::{REGION, World};
 use cluster::config::{Applied, Class, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId};
+use sld::blocks::allocator::Floor;
 use sld::{Disk, DiskError, Extent, PulsarDisk, Use};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -38,8 +39,11 @@ async fn take_all(disk: &PulsarDisk, use_: Use) -> Vec<Extent> {
     }
 }
 
-fn blocks_in(extents: &[Extent]) -> u32 {
-    extents.iter().map(|extent| extent.len).sum()
+/// Requires that some extents have so many blocks, except perhaps those for removals.
+fn require_blocks(extents: &[Extent], blocks: u32) {
+    let found: u32 = extents.iter().map(|extent| extent.len).sum();
+    let for_removals = Floor::Low.of(blocks.into()) as u32;
+    assert!((blocks - for_removals..=blocks).contains(&found), "{found}");
 }
 
 /// The nodes have leased regions before, and each allocation asks for the wrong place.
@@ -67,7 +71,7 @@ async fn structures_spill_last_and_return() {
     separate(&world).await;
     let disk = world.disk(1);
     let extents = take_all(&disk, Use::Meta).await;
-    assert_eq!(blocks_in(&extents), 3 * REGION);
+    require_blocks(&extents, 3 * REGION);
     assert!(extents.is_sorted_by_key(|extent| extent.start.mirror != STRUCTURES));
 
     let spilled = extents.last().map(|extent| extent.start);
@@ -81,12 +85,12 @@ async fn structures_spill_last_and_return() {
 
 /// Data enters the mirror for structures only to reach the file system's limit.
 #[tokio::test(start_paused = true)]
-async fn data_gets_exactly_what_df_shows() {
+async fn data_gets_what_df_shows() {
     for (limit, blocks) in [(None, 2 * REGION), (Some(3 * REGION), 3 * REGION)] {
         let world = pooled(limit.map(u64::from)).await;
         separate(&world).await;
         let disk = world.disk(1);
         assert_eq!(disk.usage().await.unwrap().free, u64::from(blocks));
-        assert_eq!(blocks_in(&take_all(&disk, Use::Data).await), blocks);
+        require_blocks(&take_all(&disk, Use::Data).await, blocks);
     }
 }

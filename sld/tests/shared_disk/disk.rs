@@ -3,7 +3,10 @@
 
 use crate::world::{REGION, World, change, create, inode, number, read, write};
 use cluster::{BlockNo, MirrorId};
-use sld::{After, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Use, Write, WriteClass};
+use sld::{
+    After, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, ReserveLeft, Use, Write,
+    WriteClass,
+};
 use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
@@ -160,7 +163,11 @@ async fn blocks_are_never_allocated_twice() {
 
     let mut got = 0u32;
     let error = loop {
-        match w.disk(1).alloc(Use::Data, None, 1024).await {
+        match w
+            .disk(1)
+            .alloc_from_reserve(ReserveLeft::Nothing, Use::Data, None, 1024)
+            .await
+        {
             Ok(e) => {
                 got += e.len;
                 for k in 0..e.len {
@@ -207,15 +214,16 @@ async fn allocation_succeeds_despite_unreachable_mirrors() {
         }
     };
 
-    assert_eq!((error, got), (DiskError::OutOfReach, 4 * REGION));
+    assert_eq!(error, DiskError::OutOfReach);
     let usage = tokio::time::timeout(Duration::from_secs(10), disk.usage())
         .await
         .expect("usage does not wait")
         .unwrap();
     assert_eq!(
-        (usage.blocks, usage.free, usage.is_partial),
+        (usage.blocks, usage.available(), usage.is_partial),
         (u64::from(5 * REGION), 0, true)
     );
+    assert_eq!(u64::from(got) + usage.free, u64::from(4 * REGION));
 
     w.store.silence(None);
     w.up(2);

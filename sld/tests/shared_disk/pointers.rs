@@ -213,6 +213,12 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
     };
     assert_eq!(full, DiskError::OutOfReach, "programs wait for the repair");
 
+    // A repair would take the blocks for removals first.
+    let take_last = || disk.alloc_from_reserve(sld::ReserveLeft::Nothing, Use::Data, near, REGION);
+    while let Ok(extent) = take_last().await {
+        assert_ne!(extent.start.mirror, suspect);
+    }
+
     let repair = disk.for_purpose(sld::Purpose::Repair).unwrap();
     world.store.hang_regions(true);
     let late = timeout(LONG, repair.alloc(Use::Meta, None, 1)).await;

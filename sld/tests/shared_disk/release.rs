@@ -3,6 +3,7 @@
 use crate::world::{REGION, World, create, inode, number, one, write};
 use cluster::config::{Applied, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId, Revision, VecSet};
+use sld::blocks::allocator::Floor;
 use sld::calls::Cause;
 use sld::{Disk, Extent, FlushTarget, Mode, Promise, StoredBlocks, Use};
 use std::future::poll_fn;
@@ -147,10 +148,8 @@ async fn writers_wait_while_space_is_zeroed() {
     release_all(&world).await;
     let disk = world.disk(1);
     assert_eq!(disk.usage().await.unwrap().free, u64::from(3 * REGION));
-    assert_eq!(
-        disk.alloc(Use::Data, None, REGION).await.unwrap().len,
-        REGION
-    );
+    let all = disk.alloc(Use::Data, None, REGION).await.unwrap();
+    assert_eq!(all.len, REGION - Floor::Low.of(REGION.into()) as u32);
     assert_awaits_pool(&world).await;
 }
 

@@ -154,10 +154,12 @@ impl FileSystem {
         // Cut even if the size stays the same, because blocks may be reserved beyond the end.
         let from = blocks_of(size);
         let is_cheap = inode.root()?.level() == 0;
-        let done = if is_cheap
-            || inode.flags & RESIDUE != 0
-            || extent::next(tx.source(), &inode, from).await?.is_some()
-        {
+        let has_tail =
+            inode.flags & RESIDUE != 0 || extent::next(tx.source(), &inode, from).await?.is_some();
+        if has_tail {
+            tx.set_duty(Duty::Removal);
+        }
+        let done = if is_cheap || has_tail {
             self.truncate_range(&mut tx, &mut inode, from, u64::MAX)
                 .await?
         } else {
@@ -339,6 +341,7 @@ impl FileSystem {
 
         let first = offset.div_ceil(BS);
         let last = end / BS;
+        let writes_before = tx.len();
         if edges_left {
             let head = offset..end.min(offset.next_multiple_of(BS));
             let tail = offset.max(last * BS)..end;
@@ -348,8 +351,20 @@ impl FileSystem {
             }
         }
 
+        let overwrites = tx.len() > writes_before;
+
+        // A hole within a run needs another record, which can split a node of the tree.
+        tx.set_duty(Duty::Removal);
         let (mut removed, done) =
             extent::remove(&mut tx, &mut inode, first, last.max(first), FREE_MAX, &[]).await?;
+
+        // The commit makes the copies for snapshots. Those of data could use up the reserve.
+        let frees = !removed.extents.is_empty();
+        tx.set_duty(match (frees, overwrites) {
+            (true, false) => Duty::Removal,
+            (true, true) | (false, false) => Duty::PromisedWrite,
+            (false, true) => Duty::Program,
+        });
         removed.after.push(After::DataOf(inode.object()));
         removed.write_and_free(&mut tx, &inode);
         tx.commit().await?;

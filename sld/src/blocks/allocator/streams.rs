@@ -155,12 +155,12 @@ impl Streams {
         }
     }
 
-    /// Whether a stream on slow disks could run into this region, and fill it without a seek.
-    pub(super) fn lead_into(&self, (mirror, number): RegionId, free: u32) -> bool {
+    /// Whether a stream on slow disks could run into this region without a seek.
+    pub(super) fn lead_into(&self, (mirror, number): RegionId) -> bool {
         let is_before = |stream: &Stream| {
             stream.end.mirror == mirror && stream.end.index.div_ceil(REGION_BLOCKS) == number
         };
-        free == REGION_BLOCKS && self.slow.contains(&mirror) && self.all.iter().any(is_before)
+        self.slow.contains(&mirror) && self.all.iter().any(is_before)
     }
 
     /// Forgets the streams, and keeps the homes.

@@ -333,11 +333,38 @@ fn directories_stay_in_few_mirrors() {
 }
 
 #[test]
+fn some_region_keeps_the_low_floor() {
+    use crate::blocks::search::Goal;
+    let mut allocator = Allocator::default();
+    allocator.set_floor(Floor::Low);
+    let lease = |allocator: &mut Allocator, number, use_| {
+        let id = (REGION.0, number);
+        let load = allocator.leased(id, use_, &[]);
+        assert!(allocator.loaded(id, load, 4 * REGION_BLOCKS, &[!0; WORDS]));
+    };
+    let take_all = |allocator: &mut Allocator, use_| {
+        let extents = std::iter::from_fn(|| allocator.alloc(use_, None, REGION_BLOCKS));
+        extents.map(|extent| extent.len).sum::<u32>()
+    };
+
+    lease(&mut allocator, 0, Use::Data);
+    lease(&mut allocator, 1, Use::Meta);
+    assert_eq!(take_all(&mut allocator, Use::Data), REGION_BLOCKS);
+    assert_eq!(take_all(&mut allocator, Use::Meta), REGION_BLOCKS - 16);
+    let taken = [Goal::PromisedWrite, Goal::Removal]
+        .map(|goal| allocator.for_goal(goal, |own| take_all(own, Use::Meta)));
+    assert_eq!(taken, [0, 16]);
+
+    lease(&mut allocator, 2, Use::Data);
+    assert_eq!(take_all(&mut allocator, Use::Data), REGION_BLOCKS - 16);
+}
+
+#[test]
 fn only_removals_pass_the_floor() {
     use crate::api::InWindow;
     use crate::blocks::search::Goal;
     let mut allocator = Allocator::default();
-    allocator.set_floor(true);
+    allocator.set_floor(Floor::High);
 
     let load = allocator.leased(REGION, Use::Data, &[]);
     assert!(allocator.loaded(REGION, load, 256, &[!0; 4]));

@@ -2,6 +2,8 @@
 
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, sh};
+use harness::sys;
+use nix::libc;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
@@ -184,4 +186,80 @@ fn reserved_space_outlasts_a_full_file_system() {
     image.sync_all().expect("nothing is lost");
     let found = std::fs::read(cluster.mount(2).join("image")).expect("the other node reads");
     assert!(found == expected);
+}
+
+/// Reserves all blocks that a program can get.
+fn take_all_space(filler: &File, steps: &[u64]) {
+    for step in steps {
+        let grow = || sys::fallocate(filler, 0, filler.metadata()?.len(), *step);
+        let end = std::iter::repeat_with(grow).find_map(Result::err);
+        assert_eq!(end.expect("it ends").kind(), ErrorKind::StorageFull);
+    }
+}
+
+/// semantics.md: "Whatever frees space also works in a full file system, and beyond a quota."
+///
+/// One node frees, and a writer on the other takes all that comes free.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_full_file_system_lets_programs_free() {
+    const BLOCK: u64 = 4096;
+    const HOLES: u64 = 200;
+    const PUNCH: libc::c_int = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        disk_size: "256M",
+        ..Options::default()
+    });
+    let filler = File::create(cluster.mount(1).join("filler")).expect("a file");
+    let contents = vec![1; (3 * HOLES * BLOCK) as usize];
+    for dir in ["plain", "snapshot"] {
+        let here = cluster.mount(2).join(dir);
+        std::fs::create_dir(&here).expect("a directory");
+        std::fs::write(here.join("image"), &contents).expect("a file");
+        sh(
+            &here,
+            "mkdir dir; for f in cut emptied gone old new log; do seq 9999 > $f; done",
+        );
+        sh(&here, "fallocate --keep-size -l 1M log");
+        for name in ["user.a", "user.b"] {
+            sys::set_xattr(&here.join("image"), name, &[1; 5000]).expect("an attribute");
+        }
+    }
+
+    for dir in ["plain", "snapshot"] {
+        if dir == "snapshot" {
+            filler.set_len(0).expect("a truncation");
+            pulsar(&cluster, 1, &["snapshot", "create", "dev", "full"]);
+        }
+        take_all_space(&filler, &[1 << 20, BLOCK]);
+
+        let here = cluster.mount(2).join(dir);
+        let image = sys::open(&here.join("image"), true, 0).expect("it opens");
+        let mut expected = contents.clone();
+        for offset in (0..HOLES).map(|hole| 3 * hole * BLOCK) {
+            let punched = sys::fallocate(&image, PUNCH, offset, 2 * BLOCK);
+            punched.unwrap_or_else(|error| panic!("{dir}: the hole at {offset}: {error}"));
+            expected[offset as usize..][..2 * BLOCK as usize].fill(0);
+            take_all_space(&filler, &[BLOCK]);
+        }
+        let found = std::fs::read(cluster.mount(1).join(dir).join("image"));
+        assert!(found.expect("the other node reads") == expected);
+
+        sys::remove_xattr(&here.join("image"), "user.a").expect("the attribute goes");
+        for call in [
+            "truncate -r log log",
+            "mv new old",
+            "truncate -s 5000 cut",
+            ": > emptied",
+            "rm gone",
+            "rmdir dir",
+        ] {
+            take_all_space(&filler, &[BLOCK]);
+            sh(&here, call);
+        }
+    }
+    pulsar(&cluster, 2, &["snapshot", "delete", "dev", "full"]);
+    pulsar(&cluster, 1, &["fsck", "dev"]);
 }
