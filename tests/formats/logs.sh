@@ -7,8 +7,11 @@ source=$(mktemp -d)
 trap 'rm -rf "$source"' EXIT
 git -C "$here/../.." archive "$1" | tar -x -C "$source"
 # Raft lay in the crate `cluster` up to 661ac2e.
-crate=$([ -d "$source/consensus" ] && echo consensus || echo cluster)
-cd "$source/$crate"
+for folder in base/consensus consensus cluster; do
+    [ ! -d "$source/$folder" ] || break
+done
+crate=${folder##*/}
+cd "$source/$folder"
 mkdir -p examples
 sed "s/consensus::/$crate::/" "$here/logs.rs" >examples/logs.rs
 cargo add --quiet --dev serde_json

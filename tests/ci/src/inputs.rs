@@ -19,7 +19,13 @@ const BUILD: [&str; 5] = [
     "tests/ci/rust-version",
 ];
 /// The unit tests of these crates read files outside the crates that they link.
-const READING_CRATES: [&str; 5] = ["consensus", "daemon", "tools", "tests/ci", "tests/contract"];
+const READING_CRATES: [&str; 5] = [
+    "base/consensus",
+    "server/daemon",
+    "tools",
+    "tests/ci",
+    "tests/contract",
+];
 /// The names of the cluster tests that follow or package the manual contain one of these.
 const MANUAL_READERS: [&str; 6] = [
     "manual::",
@@ -181,10 +187,10 @@ mod tests {
 
         for (file, expected) in [
             ("Cargo.lock", "sld fs sim cluster manual"),
-            ("cluster/src/lib.rs", "sld fs sim cluster manual"),
-            ("network/src/lib.rs", "sim cluster manual"),
+            ("base/cluster/src/lib.rs", "sld fs sim cluster manual"),
+            ("base/network/src/lib.rs", "sim cluster manual"),
             ("fs/src/lib.rs", "fs sim cluster manual"),
-            ("fuse/src/lib.rs", "cluster manual"),
+            ("server/fuse/src/lib.rs", "cluster manual"),
             ("tests/contract/next/keys.txt", "fs cluster manual"),
             ("tests/sim/src/lib.rs", "sim manual"),
             ("tests/programs/git.sh", "cluster manual"),

@@ -71,7 +71,7 @@ fn parsed_sentences_stay() {
         }
     }
 
-    for literal in literals(&files, "services/src/reason") {
+    for literal in literals(&files, "workloads/services/src/reason") {
         if let Some(code) = literal.before.strip_suffix('=')
             && let Some((_, variant)) = code.rsplit_once(['{', ','])
             && variant.starts_with(char::is_uppercase)
@@ -87,7 +87,7 @@ fn parsed_sentences_stay() {
 fn problem_codes_stay() {
     let files = source::product();
     let mut facts = Vec::new();
-    for literal in literals(&files, "reports/src/problem/codes.rs") {
+    for literal in literals(&files, "server/reports/src/problem/codes.rs") {
         if literal.before.ends_with('=') {
             facts.push(literal.text.clone());
         }
@@ -98,9 +98,9 @@ fn problem_codes_stay() {
 #[test]
 fn routes_stay() {
     const SERVERS: [(&str, &str); 3] = [
-        ("status page", "daemon/src/status_server/mod.rs"),
-        ("Docker", "volumes/src/docker"),
-        ("kubelet", "volumes/src/kubernetes"),
+        ("status page", "server/daemon/src/status_server/mod.rs"),
+        ("Docker", "workloads/volumes/src/docker"),
+        ("kubelet", "workloads/volumes/src/kubernetes"),
     ];
 
     let files = source::product();
@@ -122,10 +122,19 @@ fn routes_stay() {
 fn environment_variables_stay() {
     // The first place that fits says who uses the variable.
     const USERS: [(&str, &str); 5] = [
-        ("a rehearsal gets", "services/src/programs/shell/rehearse"),
-        ("a hook gets", "daemon/src/monitoring/hooks"),
-        ("a service gets", "services/src/programs/shell/launch"),
-        ("a service gets", "services/src/programs/shell/program"),
+        (
+            "a rehearsal gets",
+            "workloads/services/src/programs/shell/rehearse",
+        ),
+        ("a hook gets", "server/daemon/src/monitoring/hooks"),
+        (
+            "a service gets",
+            "workloads/services/src/programs/shell/launch",
+        ),
+        (
+            "a service gets",
+            "workloads/services/src/programs/shell/program",
+        ),
         ("pulsar uses", ""),
     ];
     const CALLS: [&str; 3] = ["env::var(", "env::var_os(", ".env("];
@@ -204,7 +213,7 @@ fn named_exit_codes_stay() {
 #[test]
 fn keys_of_services_stay() {
     let files = source::product();
-    let literals = Vec::from_iter(literals(&files, "services/src/language"));
+    let literals = Vec::from_iter(literals(&files, "workloads/services/src/language"));
 
     let mut facts = Vec::new();
     for pair in literals.windows(2) {

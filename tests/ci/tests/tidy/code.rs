@@ -68,7 +68,7 @@ fn unit_tests_live_in_modules_named_tests() {
     // The first one mounts, so it needs a process of its own. The others exist only for the fuzzer,
     // and for the manual.
     const EXEMPT: [&str; 3] = [
-        "fuse/tests/kernel.rs",
+        "server/fuse/tests/kernel.rs",
         "/decoders.rs",
         "tools/src/cli/reference.rs",
     ];
@@ -168,7 +168,7 @@ fn sources_use_the_words_of_the_trade() {
             };
 
             let keeps_descriptors = ["fd", "descriptor"].contains(&before.as_str())
-                || name.starts_with("daemon/src/mounts/");
+                || name.starts_with("server/daemon/src/mounts/");
             if *old != "keeper" || !keeps_descriptors {
                 problems.push(format!("{name}:{line}: say {new} instead of {old}"));
             }
@@ -240,7 +240,7 @@ fn select_is_biased_so_that_seeds_replay() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         // The command line and the daemon never run in the simulator.
-        if name.starts_with("tools/") || name.starts_with("daemon/") {
+        if name.starts_with("tools/") || name.starts_with("server/daemon/") {
             continue;
         }
 
@@ -265,7 +265,7 @@ fn simulated_code_avoids_tokio_watch() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         // The simulator runs neither the daemon nor the file system's interface to the kernel.
-        if ["tools/", "daemon/", "fuse/"]
+        if ["tools/", "server/daemon/", "server/fuse/"]
             .iter()
             .any(|place| name.starts_with(place))
         {
@@ -295,15 +295,15 @@ fn cores_are_pure() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         let layer = [
-            "cluster/src/",
-            "consensus/src/",
+            "base/cluster/src/",
+            "base/consensus/src/",
             "mirror/src/",
             "sld/src/",
             "fs/src/",
-            "reports/src/",
-            "node/src/",
-            "services/src/",
-            "services/kv/src/",
+            "server/reports/src/",
+            "server/node/src/",
+            "workloads/services/src/",
+            "workloads/services/kv/src/",
         ]
         .iter()
         .find_map(|l| name.strip_prefix(l));
@@ -312,7 +312,7 @@ fn cores_are_pure() {
         // Each product of `services` has a shell in its own folder.
         let in_product = inside
             .split_once('/')
-            .filter(|_| name.starts_with("services/src/"));
+            .filter(|_| name.starts_with("workloads/services/src/"));
         let is_shell =
             in_product.is_some_and(|(_, rest)| rest == "shell.rs" || rest.starts_with("shell/"));
         let is_shell = is_shell || name.starts_with("fs/src/transfer/receive");
@@ -326,7 +326,9 @@ fn cores_are_pure() {
         }
 
         // These shells call each other, so Rust's privacy cannot keep the cores out of them.
-        let way_in = name.starts_with("services/src/").then_some("shell::");
+        let way_in = name
+            .starts_with("workloads/services/src/")
+            .then_some("shell::");
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         for (at, line) in code.lines().enumerate() {
             for word in [
@@ -356,16 +358,16 @@ fn cores_are_pure() {
 #[test]
 fn futures_leave_optimised_crates_in_boxes() {
     // These only poll the caller's future, or wait for a notification.
-    const SMALL: [&str; 2] = ["cluster/src/watch.rs", "sld/src/calls.rs"];
+    const SMALL: [&str; 2] = ["base/cluster/src/watch.rs", "sld/src/calls.rs"];
     let mut problems = Vec::new();
     for (name, text) in sources() {
         let is_optimised = [
-            "cluster/src/",
-            "network/src/",
+            "base/cluster/src/",
+            "base/network/src/",
             "mirror/src/",
             "sld/src/",
             "fs/src/",
-            "fuse/src/",
+            "server/fuse/src/",
         ]
         .iter()
         .any(|c| name.starts_with(c));

@@ -187,7 +187,7 @@ fn functions_that_documents_name_exist() {
         })
         .collect();
     let metrics: String = sources()
-        .filter(|(name, _)| name.starts_with("daemon/src/status_server/metrics"))
+        .filter(|(name, _)| name.starts_with("server/daemon/src/status_server/metrics"))
         .map(|(_, text)| text)
         .collect();
 
@@ -246,7 +246,7 @@ fn quoted_promises_appear_in_the_manual() {
 /// The manual's page is generated from the table, so a row that nothing raises would mislead.
 #[test]
 fn some_code_raises_each_problem() {
-    const TABLE: &str = "reports/src/problem/codes.rs";
+    const TABLE: &str = "server/reports/src/problem/codes.rs";
     let table = fs::read_to_string(root().join(TABLE)).expect("the table can be read");
     let rows = table.lines().filter(|line| line.ends_with("\" {"));
     let codes = Vec::from_iter(rows.filter_map(|row| row.split_whitespace().next()));

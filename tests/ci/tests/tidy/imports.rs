@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The folders whose header, in `lib.rs` or `mod.rs`, has a table of their modules in layers.
 const LAYERED_FOLDERS: &[&str] = &[
-    "fuse/src/",
+    "server/fuse/src/",
     "mirror/src/shell/",
-    "node/src/",
-    "services/src/",
+    "server/node/src/",
+    "workloads/services/src/",
 ];
 
 /// For each top module, the others that it imports, each with one of the importing files.
@@ -166,7 +166,7 @@ fn leads_to(imports: &Imports, from: &str, to: &str) -> bool {
 
 #[test]
 fn the_daemons_modules_form_no_circle() {
-    let imports = imports_in("daemon/src/");
+    let imports = imports_in("server/daemon/src/");
     assert!(leads_to(&imports, "life", "watchdog"), "the scan is blind");
 
     let mut problems = Vec::new();
@@ -174,7 +174,7 @@ fn the_daemons_modules_form_no_circle() {
         for (other, file) in imported {
             if leads_to(&imports, other, module) {
                 problems.push(format!(
-                    "{file}: imports {other}, which needs {module}; see daemon/src/lib.rs"
+                    "{file}: imports {other}, which needs {module}; see server/daemon/src/lib.rs"
                 ));
             }
         }
@@ -235,10 +235,10 @@ fn layers_import_only_downwards() {
 
 /// The readers of old stored forms, besides the file that declares their module `legacy`.
 const LEGACY_READERS: [&str; 6] = [
-    "cluster/src/config/command.rs",
-    "cluster/src/config/level.rs",
-    "cluster/src/config/reverts.rs",
-    "cluster/src/config/stored.rs",
+    "base/cluster/src/config/command.rs",
+    "base/cluster/src/config/level.rs",
+    "base/cluster/src/config/reverts.rs",
+    "base/cluster/src/config/stored.rs",
     "mirror/src/format/summary.rs",
     "mirror/src/shell/disk/mend.rs",
 ];

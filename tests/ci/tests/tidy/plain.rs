@@ -105,7 +105,7 @@ fn a_refused_thread_causes_no_panic() {
             "testing",
             "/examples/",
             "/planted.rs",
-            "linux/src/runtime.rs",
+            "base/linux/src/runtime.rs",
         ]
         .iter()
         .any(|part| name.contains(part))
@@ -165,19 +165,19 @@ fn drops_a_failed_look(text: &str) -> bool {
 #[test]
 fn a_failed_look_is_no_absence() {
     const OWNERS: [&str; 13] = [
-        "daemon/src/mounts/keep/",
-        "daemon/src/mounts/restore/",
-        "daemon/src/process.rs",
-        "daemon/src/volumes.rs",
-        "fuse/src/caller/",
-        "fuse/src/event_state/last_echo.rs",
-        "fuse/src/loss_guard/",
-        "fuse/src/mount_state/",
-        "fuse/src/outlive/",
-        "fuse/src/requests/stops.rs",
-        "services/src/programs/",
-        "volumes/src/binds/",
-        "volumes/src/heal/",
+        "server/daemon/src/mounts/keep/",
+        "server/daemon/src/mounts/restore/",
+        "server/daemon/src/process.rs",
+        "server/daemon/src/volumes.rs",
+        "server/fuse/src/caller/",
+        "server/fuse/src/event_state/last_echo.rs",
+        "server/fuse/src/loss_guard/",
+        "server/fuse/src/mount_state/",
+        "server/fuse/src/outlive/",
+        "server/fuse/src/requests/stops.rs",
+        "workloads/services/src/programs/",
+        "workloads/volumes/src/binds/",
+        "workloads/volumes/src/heal/",
     ];
     assert!(drops_a_failed_look("fs::read(file(a))\n .ok()?"));
     assert!(!drops_a_failed_look(

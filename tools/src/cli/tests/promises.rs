@@ -145,7 +145,7 @@ fn commands_and_flags_stay() {
 fn mount_options_stay() {
     let files = source::product();
     let mut words = BTreeSet::new();
-    for place in ["fuse/src/mount", "daemon/src/mounts/table"] {
+    for place in ["server/fuse/src/mount", "server/daemon/src/mounts/table"] {
         words.extend(source::literals(&files, place).map(|literal| literal.text.clone()));
     }
     words.extend(contract::recorded("mount-options"));

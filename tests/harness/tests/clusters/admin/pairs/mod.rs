@@ -80,7 +80,7 @@ fn many_pairs_of_commands_have_an_order() {
     }
 }
 
-/// Plays pairs of restores and deletions on daemons with a bug of `node/src/planted.rs`, until the
+/// Plays pairs of restores and deletions on daemons with a bug of `server/node/src/planted.rs`, until the
 /// judge objects.
 fn require_found(bug: &str, is_wanted: impl Fn([Command; 2]) -> bool) {
     if !cfg!(debug_assertions) {

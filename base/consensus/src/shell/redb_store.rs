@@ -241,8 +241,8 @@ mod tests {
     /// that of its store.
     #[track_caller]
     fn reach_their_writers_state(commit: &str, version: u32) {
-        let file =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/formats/{commit}.logs"));
+        let file = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join(format!("../../tests/formats/{commit}.logs"));
         type Encoded = Vec<u8>;
         let logs: Vec<(Encoded, Vec<Encoded>, Encoded)> =
             decode(&std::fs::read(file).unwrap()).unwrap();

@@ -53,7 +53,7 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new(
             "settings",
             settings,
-            [include_str!("../../packaging/pulsar.toml")],
+            [include_str!("../../../packaging/pulsar.toml")],
         ),
     ]
 }

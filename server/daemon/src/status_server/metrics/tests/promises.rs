@@ -142,7 +142,7 @@ fn metrics_stay() {
 fn the_full_page_has_each_metric() {
     let page = full_page();
     let files = source::product();
-    let literals = Vec::from_iter(source::literals(&files, "daemon/src/status_server"));
+    let literals = Vec::from_iter(source::literals(&files, "server/daemon/src/status_server"));
 
     let mut names = Vec::new();
     for pair in literals.windows(2) {
