@@ -56,7 +56,7 @@ impl SlotPlaces {
 
     /// Whether a slot from the log is well-formed, and lies on a disk with this many data blocks.
     pub(crate) fn fits(&self, slot: &Slot, data_blocks: u64) -> bool {
-        let room = data_blocks.saturating_sub(self.base);
-        slot.fits(u32::try_from(room).unwrap_or(u32::MAX))
+        let space = data_blocks.saturating_sub(self.base);
+        slot.fits(u32::try_from(space).unwrap_or(u32::MAX))
     }
 }

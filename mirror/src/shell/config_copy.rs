@@ -264,7 +264,7 @@ impl Carried {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::FileDevice;
+    use crate::shell::devices::file::FileDevice;
     use cluster::config::CopyMap;
     use cluster::testing::test_config;
 

@@ -564,7 +564,7 @@ impl Mirror {
     }
 
     /// Describes this node's unfinished work.
-    pub fn backlog(&self) -> crate::Backlog {
+    pub fn backlog(&self) -> crate::shell::client::backlog::Backlog {
         self.client.backlog()
     }
 
