@@ -8,6 +8,8 @@
 //! Each folder imports only those before it: `store` has the structures on the disk and the commit,
 //! `ops` the file operations, and `upkeep` the check, the repair and the collector. `snapshot`,
 //! `quota`, `transfer`, `restore` and `feed` build on them.
+//!
+//! `transfer::receive` writes a stream into any directory, so it alone makes system calls.
 
 pub mod acl;
 mod charges;

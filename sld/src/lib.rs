@@ -3,6 +3,12 @@
 //! It adds to `mirror`: tokens (leases on objects, with masters spread over the members), a
 //! coherent block cache, ordered write-behind, and allocation by leased regions. It knows objects
 //! and blocks, not what an inode is.
+//!
+//! - `tokens/` has the holder and the master, and `locks/` the cluster-wide file locks.
+//! - `blocks/` has the cache, the write-behind and the allocator.
+//! - `absence/` remembers what a node has used, so that an absent one can keep its changes.
+//! - `feed/` carries records of changes to all mounts.
+//! - `shell/` joins these cores behind the trait [`Disk`].
 
 pub mod absence;
 pub mod api;

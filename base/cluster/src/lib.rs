@@ -8,6 +8,9 @@
 //! `Transport`). Only modules under `shell` touch the operating system. `config` and `planner`
 //! (where copies go) have no clock and no I/O.
 //!
+//! `config` is the state machine that Raft replicates, and its module `legacy` replays the logs of
+//! older releases. `numbering` chooses the inode numbers that programs see.
+//!
 //! Excludes: Raft and membership, which implement [`Cluster`] (`consensus`), and the sockets, which
 //! implement [`Transport`] (`network`).
 

@@ -5,8 +5,11 @@
 //! `membership` (leases, failure detection, the recovery barrier). `shell::driver` runs them, both
 //! in a daemon and in the simulator.
 //!
-//! No file data passes through this crate, so a quick build leaves it unoptimised. Only `node` and
-//! the crates above it may use it.
+//! `counts` tells a restored store from one that was only off. `shell` also has the state
+//! directory, the certificates and the joining.
+//!
+//! No file data passes through this crate, so a quick build leaves it unoptimised. Only `reports`
+//! and the crates above it may use it.
 //!
 //! # How a daemon is put together
 //!

@@ -1,6 +1,9 @@
 //! `linux`: the interfaces of the kernel that several crates use. It knows no other crate of
 //! Pulsar.
 //!
+//! `look` tells "there is none" from "I could not look". `runtime` starts tokio so that a refused
+//! thread causes no panic.
+//!
 //! All errors are those of the system calls.
 
 pub mod arguments;

@@ -15,6 +15,9 @@
 //! | `mount_state` | the facts that the next daemon needs, in shared memory |
 //! | `activity` | counts the requests of each process while `pulsar top` runs |
 //! | `caller`, `mount` | only wrap Linux: read `/proc` about a caller; make and remove mounts |
+//!
+//! `requests` has the folders `names`, `attributes`, `data` and `locks`. For example, `fsync` is in
+//! `requests/data/fsync.rs`, and `requests/tripwire` catches `sync`.
 
 mod activity;
 mod caller;
