@@ -183,6 +183,12 @@ impl NodeBase {
         &self.sld
     }
 
+    /// The leader of Raft, if this node knows one.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        let (leader, _quorums) = (self.deciders)();
+        leader
+    }
+
     /// The newest configuration that this node knows.
     pub fn config(&self) -> Arc<Config> {
         self.cluster.view().borrow().config.clone()

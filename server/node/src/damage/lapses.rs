@@ -24,7 +24,7 @@ impl DamageTopic {
     pub(crate) async fn narrow_lapses(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;
-            let view = self.base.cluster().view().borrow().clone();
+            let view = self.base.cluster.view().borrow().clone();
             let is_first = view.config.up().first() == Some(&view.me);
             if !view.member || view.recovered != Layer::Fs || !is_first {
                 continue;

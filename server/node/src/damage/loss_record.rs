@@ -173,9 +173,9 @@ impl DamageTopic {
             }
         };
 
-        let _ = self.losses.me.set(self.base.cluster().local());
+        let _ = self.losses.me.set(self.base.cluster.local());
         self.losses.change(|heard| {
-            record.merge(self.base.cluster().local(), heard.marks());
+            record.merge(self.base.cluster.local(), heard.marks());
             *heard = record;
         });
 
@@ -240,7 +240,7 @@ impl DamageTopic {
     /// Records a loss of this node, and reports it as an event. Returns it as recorded.
     pub(crate) fn add_loss(&self, loss: Loss) -> Option<Loss> {
         self.add_loss_as(
-            &node_name(&self.base.config(), self.base.cluster().local()),
+            &node_name(&self.base.config(), self.base.cluster.local()),
             loss,
             None,
         )
@@ -249,8 +249,8 @@ impl DamageTopic {
     fn add_loss_as(&self, name: &str, loss: Loss, key: Option<String>) -> Option<Loss> {
         let loss = self
             .losses
-            .change(|record| record.add(self.base.cluster().local(), name, loss, key))?;
-        self.base.events().add(Kind::Lost, true, loss.what());
+            .change(|record| record.add(self.base.cluster.local(), name, loss, key))?;
+        self.base.events.add(Kind::Lost, true, loss.what());
         Some(loss)
     }
 
@@ -258,7 +258,7 @@ impl DamageTopic {
     pub(crate) fn hear_of_losses(&self, theirs: &Marks) {
         let mut record = self.losses.record.lock();
         let before = record.marks().clone();
-        let me = self.base.cluster().local();
+        let me = self.base.cluster.local();
         let open_count = record.open_count(me);
         record.merge(me, theirs);
 
@@ -291,7 +291,7 @@ impl DamageTopic {
     /// Tells the other nodes after each change of the record, and in each new epoch.
     async fn spread_losses(self: Arc<Self>) {
         let mut changes = self.losses.changed.subscribe();
-        let mut views = self.base.cluster().view();
+        let mut views = self.base.cluster.view();
         while views.wait_for(|view| view.member).await.is_ok() {
             let epoch = self.base.config().epoch;
             let has_reached_all = self.losses.marks().is_empty() || self.share_losses().await;
@@ -324,7 +324,7 @@ impl DamageTopic {
 
     /// This node's losses. The last one of each file system lists the blocked programs.
     pub(crate) fn local_losses(&self) -> Vec<Loss> {
-        let me = self.base.cluster().local();
+        let me = self.base.cluster.local();
         let record = self.losses.record.lock();
         let unlisted = record.unlisted_stores(me).into_iter();
         let mut losses: Vec<Loss> = unlisted.chain(record.own()).cloned().collect();
@@ -354,7 +354,7 @@ impl DamageTopic {
         };
 
         let config = self.base.config();
-        let name = node_name(&config, self.base.cluster().local());
+        let name = node_name(&config, self.base.cluster.local());
         BlockedStatus::sum_up(
             &name,
             config
@@ -366,8 +366,8 @@ impl DamageTopic {
 
     /// The losses of all nodes.
     pub async fn all_losses(&self) -> LossReport {
-        let me = self.base.cluster().local();
-        let current = self.base.cluster().lease_valid();
+        let me = self.base.cluster.local();
+        let current = self.base.cluster.lease_valid();
         let mut up = VecSet::new();
         if current {
             self.share_losses().await;
@@ -449,7 +449,7 @@ impl DamageTopic {
             return Ok(Vec::new());
         }
 
-        self.base.events().add(
+        self.base.events.add(
             Kind::Daemon,
             false,
             "an administrator has acknowledged all losses",

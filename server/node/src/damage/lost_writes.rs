@@ -118,7 +118,7 @@ pub fn tell_emptied(topic: &DamageTopic, fs: FsId, ino: Ino) {
 }
 
 fn end_stores(topic: &DamageTopic, time_ms: u64) {
-    let me = topic.base.cluster().local();
+    let me = topic.base.cluster.local();
     let Some(loss) = topic.losses.change(|record| record.end(me, time_ms)) else {
         return;
     };
@@ -128,7 +128,7 @@ fn end_stores(topic: &DamageTopic, time_ms: u64) {
         let number = topic.base.config().inode_number(file.inode);
         let place = file.path.unwrap_or_else(|| format!("inode {number}"));
         let text = format!("{fs}: {place} was removed or replaced, so the report of its loss ends");
-        topic.base.events().add(Kind::Daemon, false, text);
+        topic.base.events.add(Kind::Daemon, false, text);
     }
 }
 
@@ -146,7 +146,7 @@ pub(crate) async fn end_with_file(topic: Arc<DamageTopic>, loss: Loss) {
         if listed.iter().all(|other| other.time_ms != loss.time_ms) {
             return;
         }
-        if !topic.base.cluster().lease_valid() {
+        if !topic.base.cluster.lease_valid() {
             continue;
         }
         if is_gone_for_good(&topic, fs, file).await {
@@ -232,9 +232,8 @@ fn present_cause(topic: &DamageTopic, fs: &str) -> Cause {
     };
 
     // The kernel's dirty pages and a restarted daemon's mounts come after the disk's own revert.
-    let up_since = config.up_since(topic.base.cluster().local());
-    let has_stayed =
-        topic.base.cluster().lease_valid() && config.last_revert(id).abandons(up_since);
+    let up_since = config.up_since(topic.base.cluster.local());
+    let has_stayed = topic.base.cluster.lease_valid() && config.last_revert(id).abandons(up_since);
     let follows_revert = has_stayed && config.keeps_remains(id);
     if follows_revert || topic.base.sld.disk(id).is_reverting() {
         cause_of(&config, id)
@@ -254,7 +253,7 @@ fn cause_of_lost_locks(topic: &DamageTopic, fs: &str) -> Cause {
 }
 
 fn own_life(topic: &DamageTopic) -> cluster::Incarnation {
-    topic.base.config().life_of(topic.base.cluster().local()).1
+    topic.base.config().life_of(topic.base.cluster.local()).1
 }
 
 /// A loss that happens at this moment.
@@ -308,7 +307,7 @@ impl Drop for Inherited<'_> {
 pub(crate) async fn find_paths(topic: Arc<DamageTopic>, loss: Loss) {
     let is_recovered = topic
         .base
-        .cluster()
+        .cluster
         .view()
         .wait_for(|view| view.member && view.recovered == Layer::Fs)
         .await
@@ -355,7 +354,7 @@ pub(crate) async fn name_files(
             };
             topic
                 .base
-                .events()
+                .events
                 .add(Kind::Lost, true, named(name, &shown, path.as_deref()));
         }
         paths.push(path.as_deref().map(show_path));
@@ -367,7 +366,7 @@ pub(crate) async fn name_files(
         .filter(|more| *more > 0)
     {
         let what = if loss.of_locks { "locks" } else { "data" };
-        topic.base.events().add(
+        topic.base.events.add(
             Kind::Lost,
             true,
             format!("{name}: {more} more files lost {what}; see 'pulsar losses'"),

@@ -74,26 +74,26 @@ pub(crate) async fn follow(topic: Weak<DamageTopic>, mut reports: Receiver<Mirro
                 {
                     topic.recheck_own_copies();
                 }
-                let resync = resyncs.add(&report, &topic.base.config(), topic.base.cluster().now());
+                let resync = resyncs.add(&report, &topic.base.config(), topic.base.cluster.now());
                 if let Some((kind, bad, text)) = burst
                     .add(report)
                     .and_then(|report| tell(&report, &topic.base.config()))
                     .or(resync)
                 {
-                    topic.base.events().add(kind, bad, text);
+                    topic.base.events.add(kind, bad, text);
                 }
             }
             Ok(Err(RecvError::Lagged(lost))) => {
                 let text = format!(
                     "{lost} reports of the mirror layer were dropped because they came too fast"
                 );
-                topic.base.events().add(Kind::Repair, true, text);
+                topic.base.events.add(Kind::Repair, true, text);
             }
             Ok(Err(RecvError::Closed)) => return,
             Err(BurstIsOver) => {
                 let burst = std::mem::take(&mut burst);
                 for (kind, bad, text) in burst.repairs() {
-                    topic.base.events().add(kind, bad, text);
+                    topic.base.events.add(kind, bad, text);
                 }
             }
         }

@@ -67,7 +67,7 @@ impl DamageTopic {
         let mut recorded = Epoch(0);
         loop {
             sleep(POLL_INTERVAL).await;
-            let view = self.base.cluster().view().borrow().clone();
+            let view = self.base.cluster.view().borrow().clone();
             let config = &view.config;
             let before = std::mem::replace(&mut known, lives_of(&view.config));
             pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
@@ -117,7 +117,7 @@ impl DamageTopic {
                         "{failure}; the next attempt follows in {}",
                         humantime::format_duration(pause)
                     );
-                    self.base.events().add(Kind::Task, true, text);
+                    self.base.events.add(Kind::Task, true, text);
                 }
             }
         }
@@ -157,7 +157,7 @@ impl DamageTopic {
             return Ok(());
         }
 
-        self.base.events().add(
+        self.base.events.add(
             Kind::Task,
             false,
             format!("the automatic repair of {name} has begun"),
@@ -196,7 +196,7 @@ impl DamageTopic {
             );
             let text = format!("{name}: {}: {outcome}: {change}", place_of(&fs, *ino).await);
             if number < NAMED_MAX {
-                self.base.events().add(Kind::Lost, true, text)
+                self.base.events.add(Kind::Lost, true, text)
             } else {
                 tracing::warn!("{text}")
             }
@@ -211,7 +211,7 @@ impl DamageTopic {
             if !is_repeated {
                 return Err(Failure::new(text));
             }
-            self.base.events().add(Kind::Lost, true, text);
+            self.base.events.add(Kind::Lost, true, text);
         }
 
         self.confirm_repair(id, &fs, config.epoch).await?;
@@ -220,7 +220,7 @@ impl DamageTopic {
              lost+found after 'pulsar losses ack'",
             tried.len()
         );
-        self.base.events().add(Kind::Task, false, text);
+        self.base.events.add(Kind::Task, false, text);
         Ok(())
     }
 
@@ -239,7 +239,7 @@ impl DamageTopic {
             )));
         }
         if let Some(choice) = report.open_choice() {
-            self.base.events().add(Kind::Lost, true, choice);
+            self.base.events.add(Kind::Lost, true, choice);
         }
         Ok(report.hurt.with_older_metadata)
     }
@@ -264,7 +264,7 @@ impl DamageTopic {
                 "{} has gone back to a time without quotas; set them again with 'pulsar quota set'",
                 info.name
             );
-            self.base.events().add(Kind::Lost, true, text);
+            self.base.events.add(Kind::Lost, true, text);
         }
         Ok(())
     }

@@ -96,7 +96,7 @@ impl DamageTopic {
         let is_worth_waiting = || {
             changes.is_dirty()
                 && self.base.cluster.lease_valid()
-                && self.base.mirror().backlog().has_slow_disks
+                && self.base.mirror.backlog().has_slow_disks
         };
         let usual = async {
             self.health.writes_stand_still(time).await;

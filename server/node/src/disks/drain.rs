@@ -49,7 +49,7 @@ impl DiskTopic {
         } else {
             "drains"
         };
-        self.base.events().add(
+        self.base.events.add(
             Kind::Task,
             false,
             format!("the cluster {event} {kind} {name}"),

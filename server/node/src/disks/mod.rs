@@ -9,13 +9,13 @@ mod facts;
 mod grow;
 mod idle;
 mod inventory;
-pub(crate) mod own;
+mod own;
 mod probes;
 mod remove;
 
 pub use idle::ProbeIntervals;
 pub use own::Device;
-pub(crate) use own::{disk_id, split_devices};
+pub(crate) use own::{SortedDevices, disk_id};
 
 use crate::base::NodeBase;
 use crate::disks::idle::Activities;

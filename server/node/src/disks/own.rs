@@ -15,21 +15,31 @@ use reports::status;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-/// Separates the disks that a configuration has on this node from the devices that it lacks.
-pub(crate) fn split_devices(
-    devices: Vec<Device>,
-    config: &Config,
-    me: NodeId,
-) -> (Vec<(DiskId, OpenDisk)>, Vec<Device>) {
-    let mut known = Vec::new();
-    let mut new = Vec::new();
-    for device in devices {
-        match disk_id(config, me, &device.uuid) {
-            Some(id) => known.push((id, device.disk)),
-            None => new.push(device),
+/// The devices of a node, divided by whether a configuration has them on that node.
+#[derive(Default)]
+pub(crate) struct SortedDevices {
+    pub known: Vec<(DiskId, OpenDisk)>,
+    pub new: Vec<Device>,
+}
+
+impl SortedDevices {
+    pub(crate) fn of(devices: Vec<Device>, config: &Config, me: NodeId) -> SortedDevices {
+        let mut sorted = SortedDevices::default();
+        for device in devices {
+            match disk_id(config, me, &device.uuid) {
+                Some(id) => sorted.known.push((id, device.disk)),
+                None => sorted.new.push(device),
+            }
         }
+        sorted
     }
-    (known, new)
+}
+
+/// The excluded disks that a node offers to the cluster again, if they work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Readmit {
+    Missing,
+    MissingAndFailed,
 }
 
 /// A disk with the identity from its label.
@@ -56,32 +66,29 @@ impl DiskTopic {
         }
     }
 
-    /// Asks the cluster to readmit working disks that it has excluded. With `failed`, also includes
-    /// failed disks.
-    pub(crate) async fn take_back(&self, failed: bool) {
+    /// Asks the cluster to readmit working disks that it has excluded.
+    async fn take_back(&self, readmit: Readmit) {
         let config = self.base.config();
-        let is_out = |disk: &DiskId| config.disks.get(disk).is_some_and(|d| d.is_out());
+        let me = self.base.cluster.local();
         if !config
             .disks
-            .iter()
-            .any(|(id, d)| d.node == self.base.cluster.local() && is_out(id))
+            .values()
+            .any(|disk| disk.node == me && disk.is_out())
         {
             return;
         }
 
-        let works = |d: &mirror::DiskStatus| !d.faulted && !d.silent && d.no_space.is_none();
-        for disk in self
-            .base
-            .mirror
-            .status()
-            .disks
-            .into_iter()
-            .filter(works)
-            .map(|d| d.disk)
-        {
+        for status in self.base.mirror.status().disks {
+            if status.faulted || status.silent || status.no_space.is_some() {
+                continue;
+            }
+
+            let disk = status.disk;
             let back = match config.disks.get(&disk).map(|d| d.health) {
                 Some(DiskHealth::Missing) => Command::DiskFound { disk },
-                Some(DiskHealth::Failed) if failed => Command::DiskRestored { disk },
+                Some(DiskHealth::Failed) if readmit == Readmit::MissingAndFailed => {
+                    Command::DiskRestored { disk }
+                }
                 _ => continue,
             };
             if let Err(e) = self.base.commit(back).await {
@@ -138,7 +145,7 @@ impl DiskTopic {
 
         self.own.lock().insert(uuid, Some(id));
         // The cluster may have given the disk up while it was being opened.
-        self.take_back(false).await;
+        self.take_back(Readmit::Missing).await;
         self.report_classes().await;
         self.base.mirror.until_config_is_on_disks().await;
         Ok(id)
@@ -148,7 +155,7 @@ impl DiskTopic {
     /// failed earlier gets another chance.
     pub async fn add_late_device(&self, device: Device) -> Outcome<()> {
         self.add_device(device).await?;
-        self.take_back(true).await;
+        self.take_back(Readmit::MissingAndFailed).await;
         Ok(())
     }
 
@@ -242,7 +249,7 @@ impl DiskTopic {
                 return Err(refusal);
             }
 
-            // The leader's task `follow_plans` in `upkeep/plans.rs` moves the copies later.
+            // The leader's task `follow_plans` in `redundancy/plans.rs` moves the copies later.
             let leave = Command::DiskLeave {
                 disk: old,
                 leave: true,
@@ -269,7 +276,7 @@ impl DiskTopic {
             match topic.add_device(device).await {
                 // The disk may have joined and failed after the configuration that this daemon
                 // started with.
-                Ok(_) => topic.take_back(true).await,
+                Ok(_) => topic.take_back(Readmit::MissingAndFailed).await,
                 Err(e) => topic.disk_failed(name, e),
             }
         });
@@ -304,7 +311,7 @@ pub(crate) async fn follow(weak: Weak<DiskTopic>, mut views: watch::Receiver<Arc
     // A restart gives failed disks another chance. A command from this node's last incarnation may
     // arrive at any time. It can report again that a disk is missing, or adopt one that has moved
     // on.
-    let mut is_first = true;
+    let mut readmit = Readmit::MissingAndFailed;
     while let Some(topic) = weak.upgrade() {
         topic.base.note_membership();
         let missing = missing(
@@ -316,7 +323,8 @@ pub(crate) async fn follow(weak: Weak<DiskTopic>, mut views: watch::Receiver<Arc
             topic.give_up(disk).await;
         }
 
-        topic.take_back(std::mem::take(&mut is_first)).await;
+        topic.take_back(readmit).await;
+        readmit = Readmit::Missing;
         topic.report_classes().await;
         drop(topic);
         if views.changed().await.is_err() {

@@ -107,7 +107,7 @@ impl DiskTopic {
             return Ok("nothing was changed".into());
         }
 
-        let is_me = id == self.base.cluster().local();
+        let is_me = id == self.base.cluster.local();
         // If this node itself leaves, its daemon exits when its disks are empty.
         let has_left =
             |config: &Config| !config.nodes.contains_key(&id) || is_me && !config.has_copies(id);

@@ -29,6 +29,29 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// The pause between two questions to the other nodes.
 pub(crate) const ASK_EVERY: Duration = Duration::from_secs(2);
 
+/// What one disk has done for the writes of one node.
+#[derive(Clone, Copy)]
+struct DiskWork {
+    disk: DiskId,
+    writer: NodeId,
+    /// A counter that grows while the disk, or the link to it, advances.
+    strides: u64,
+}
+
+impl DiskWork {
+    fn from_wire((disk, writer, strides): (DiskId, NodeId, u64)) -> DiskWork {
+        DiskWork {
+            disk,
+            writer,
+            strides,
+        }
+    }
+
+    fn to_wire(self) -> (DiskId, NodeId, u64) {
+        (self.disk, self.writer, self.strides)
+    }
+}
+
 /// The sampler's knowledge of this node and the others.
 #[derive(Default)]
 pub(crate) struct Stalls(Mutex<Known>);
@@ -49,6 +72,27 @@ struct Known {
 }
 
 impl Known {
+    /// The longest time for which another node has recently called itself slow.
+    fn others_slow_for(&self, now: Instant) -> Option<Duration> {
+        let recent = self
+            .others
+            .values()
+            .filter(|(at, _)| now.since(*at) < STALL);
+        recent.filter_map(|(_, progress)| progress.slow_for).max()
+    }
+
+    /// The absent node for whose proof this one waits now.
+    fn peer_awaited_at(&self, now: Instant) -> Option<NodeId> {
+        let (peer, at) = self.awaited_peer?;
+        (now.since(at) < ASK_EVERY).then_some(peer)
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.own
+            .as_ref()
+            .is_some_and(|(_, progress)| !progress.stalls.is_empty())
+    }
+
     /// Finds the nodes that others may wait for. One that lacks an entry for a moment is none.
     fn note_laggards(&mut self, answers: &VecMap<NodeId, NodeFacts>, config: &Config) {
         let earlier_position = std::mem::take(&mut self.newest_position);
@@ -68,6 +112,10 @@ impl Known {
             }
         }
     }
+}
+
+fn is_of_call(stall: &Stall) -> bool {
+    matches!(stall.waiter, Waiter::Call(..))
 }
 
 /// Takes samples until the node stops.
@@ -110,101 +158,87 @@ impl HealthTopic {
 
     /// The holders of those tokens that this node manages.
     pub(crate) fn holders(&self, objects: &[ObjectId]) -> Vec<(ObjectId, NodeId)> {
-        objects
-            .iter()
-            .flat_map(|object| {
-                self.base
-                    .sld()
-                    .holders(*object)
-                    .into_iter()
-                    .map(|node| (*object, node))
-            })
-            .collect()
+        let mut holders = Vec::new();
+        for &object in objects {
+            for node in self.base.sld.holders(object) {
+                holders.push((object, node));
+            }
+        }
+        holders
     }
 
     fn describe(&self, stalls: &[Stall], known: &Known) -> Progress {
+        let names = Names {
+            config: &self.base.config(),
+            me: self.base.cluster.local(),
+            holders: &known.holders,
+            laggards: &known.laggards,
+        };
+        let longest = stalls.iter().map(|stall| stall.idle).max();
+
         Progress {
-            stalls: Names {
-                config: &self.base.config(),
-                me: self.base.cluster().local(),
-                holders: &known.holders,
-                laggards: &known.laggards,
-            }
-            .problems(stalls),
-            stalled_s: stalls
-                .iter()
-                .map(|stall| stall.idle.as_secs())
-                .max()
-                .unwrap_or(0),
+            stalls: names.problems(stalls),
+            stalled_s: longest.unwrap_or_default().as_secs(),
             ..Progress::default()
         }
     }
 
+    /// Takes one sample, and renews this node's report.
     fn look_for_stalls(&self, watch: &mut Watch) {
         let now = self.base.steady_now();
-        let backlog = self.base.mirror().backlog();
-        let strides = self.strides(&backlog);
+        let backlog = self.base.mirror.backlog();
+        let disk_work = self.work_of_own_disks(&backlog);
         let cleared = self.work_for_the_pool(&backlog);
-        watch.observe(now, self.sample(&backlog, &strides));
-        let view = self.base.cluster().view().borrow().clone();
+        watch.observe(now, self.sample(&backlog, &disk_work));
+
+        let view = self.base.cluster.view().borrow().clone();
         let is_recovering = view.recovered < Layer::Fs;
-        let finished = is_recovering.then(|| (view.epoch(), self.base.cluster().finished()));
+        let finished = is_recovering.then(|| (view.epoch(), self.base.cluster.finished()));
 
         let mut known = self.stalls.0.lock();
-        let current = known
-            .others
-            .values()
-            .filter(|(at, _)| now.since(*at) < STALL);
-        let stalls = watch.stalls(
-            now,
-            current.filter_map(|(_, progress)| progress.slow_for).max(),
-        );
+        let stalls = watch.stalls(now, known.others_slow_for(now));
         let mut progress = Progress {
             slow_for: watch.slow_for(now),
-            strides,
+            strides: disk_work.into_iter().map(DiskWork::to_wire).collect(),
             cleared,
             finished,
             ..self.describe(&stalls, &known)
         };
-
-        // The calls do not know this cause, and their advice to restart would cost their changes.
-        let is_call = |stall: &Stall| matches!(stall.waiter, Waiter::Call(..));
-        if let Some((peer, at)) = known.awaited_peer
-            && now.since(at) < ASK_EVERY
-            && stalls.iter().any(is_call)
+        if let Some(peer) = known.peer_awaited_at(now)
+            && stalls.iter().any(is_of_call)
         {
-            let others = Vec::from_iter(stalls.iter().copied().filter(|stall| !is_call(stall)));
-            progress.stalls = self.describe(&others, &known).stalls;
-            progress.stalls.insert(0, self.wait_for_peer(peer));
+            progress.stalls = self.blame_peer_for_calls(peer, &stalls, &known);
         }
+        self.announce_change(&known, &progress);
 
-        let was_stalled = known
-            .own
-            .as_ref()
-            .is_some_and(|(_, before)| !before.stalls.is_empty());
+        let config = self.base.config();
+        let held_up = |fs: &FsId| Some((*fs, watch.held_up(now, &config, *fs)?));
+        known.held_up = config.filesystems.keys().filter_map(held_up).collect();
+        known.missed_tokens = watch.missed_tokens(now);
+        known.own = Some((now, progress));
+    }
 
-        match progress.stalls.first() {
-            Some(first) if !was_stalled => {
-                self.base
-                    .events()
-                    .add(Kind::Stall, true, first.what.clone())
-            }
-            None if was_stalled => {
-                self.base
-                    .events()
-                    .add(Kind::Stall, false, "the work of this node advances again")
+    /// Describes the stalls with the wait for a peer in place of those of calls. The calls do not
+    /// know this cause, and their advice to restart would cost their changes.
+    fn blame_peer_for_calls(&self, peer: NodeId, stalls: &[Stall], known: &Known) -> Vec<Problem> {
+        let mut others = stalls.to_vec();
+        others.retain(|stall| !is_of_call(stall));
+
+        let mut problems = self.describe(&others, known).stalls;
+        problems.insert(0, self.wait_for_peer(peer));
+        problems
+    }
+
+    /// Adds an event when this node begins to stall, and when that ends.
+    fn announce_change(&self, before: &Known, now: &Progress) {
+        let events = &self.base.events;
+        match now.stalls.first() {
+            Some(first) if !before.is_stalled() => events.add(Kind::Stall, true, &first.what),
+            None if before.is_stalled() => {
+                events.add(Kind::Stall, false, "the work of this node advances again");
             }
             _ => {}
         }
-
-        let config = self.base.config();
-        known.held_up = config
-            .filesystems
-            .keys()
-            .filter_map(|fs| Some((*fs, watch.held_up(now, &config, *fs)?)))
-            .collect();
-        known.missed_tokens = watch.missed_tokens(now);
-        known.own = Some((now, progress));
     }
 
     /// Grows while this node works on the space that writers may wait for. The check before the
@@ -214,39 +248,30 @@ impl HealthTopic {
         backlog.cleared.wrapping_add(checked)
     }
 
-    fn strides(&self, backlog: &Backlog) -> Vec<(DiskId, NodeId, u64)> {
+    /// The work of each disk of this node for each node that is up.
+    fn work_of_own_disks(&self, backlog: &Backlog) -> Vec<DiskWork> {
         let config = self.base.config();
-        let mut strides = Vec::new();
-        for node in config.up() {
-            let of_link = self
-                .base
-                .cluster()
-                .transport()
-                .strides(node, Channel::Mirror);
-            let own = config
-                .disks
-                .iter()
-                .filter(|(_, disk)| disk.node == self.base.cluster().local());
-            strides.extend(own.map(|(id, _)| {
-                (
-                    *id,
-                    node,
-                    of_link + backlog.strides.get(&(*id, node)).unwrap_or(&0),
-                )
-            }));
-        }
+        let me = self.base.cluster.local();
+        let transport = self.base.cluster.transport();
 
-        strides
+        let mut work = Vec::new();
+        for writer in config.up() {
+            let of_link = transport.strides(writer, Channel::Mirror);
+            for (&disk, _) in config.disks.iter().filter(|(_, info)| info.node == me) {
+                let of_disk = backlog.strides.get(&(disk, writer)).unwrap_or(&0);
+                work.push(DiskWork {
+                    disk,
+                    writer,
+                    strides: of_link + of_disk,
+                });
+            }
+        }
+        work
     }
 
-    /// Adds up the work of each disk for this node. `own` are the strides of this node's disks.
-    fn motions(
-        &self,
-        view: &View,
-        backlog: &Backlog,
-        own: &[(DiskId, NodeId, u64)],
-    ) -> VecMap<DiskId, Motion> {
-        let transport = self.base.cluster().transport();
+    /// Adds up the work of each disk for this node. `own` is that of this node's disks.
+    fn motions(&self, view: &View, backlog: &Backlog, own: &[DiskWork]) -> VecMap<DiskId, Motion> {
+        let transport = self.base.cluster.transport();
         let mut motions = VecMap::new();
         for (id, disk) in &view.config.disks {
             let replies = backlog.written.get(id).copied().unwrap_or(0);
@@ -260,22 +285,24 @@ impl HealthTopic {
         }
 
         let known = self.stalls.0.lock();
-        let all = known
+        let told = known
             .others
             .values()
-            .flat_map(|(_, progress)| &progress.strides)
-            .chain(own);
-        for (disk, _, strides) in all.filter(|(_, writer, _)| *writer == view.me) {
-            motions
-                .entry(*disk)
-                .and_modify(|motion| motion.strides = motion.strides.wrapping_add(*strides));
+            .flat_map(|(_, progress)| &progress.strides);
+        let of_others = told.copied().map(DiskWork::from_wire);
+        for work in of_others.chain(own.iter().copied()) {
+            if work.writer == view.me
+                && let Some(motion) = motions.get_mut(&work.disk)
+            {
+                motion.strides = motion.strides.wrapping_add(work.strides);
+            }
         }
         motions
     }
 
-    fn sample(&self, backlog: &Backlog, strides: &[(DiskId, NodeId, u64)]) -> Sample {
-        let calls = self.base.sld().calls().sample();
-        let view = self.base.cluster().view().borrow().clone();
+    fn sample(&self, backlog: &Backlog, disk_work: &[DiskWork]) -> Sample {
+        let calls = self.base.sld.calls().sample();
+        let view = self.base.cluster.view().borrow().clone();
         let mut waits = BTreeMap::new();
         let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
         add(Waiter::Threads, Awaited::Itself, calls.thread_steps);
@@ -295,23 +322,19 @@ impl HealthTopic {
 
         // Outside the majority, the other work waits for the majority alone, and the status says
         // so.
-        if view.member && self.base.cluster().lease_valid() {
+        if view.member && self.base.cluster.lease_valid() {
             self.add_background_waits(&view, backlog, &mut waits);
         }
 
-        let cleared = self
-            .stalls
-            .0
-            .lock()
-            .others
-            .values()
-            .map(|(_, other)| other.cleared)
-            .fold(self.work_for_the_pool(backlog), u64::wrapping_add);
+        let mut cleared = self.work_for_the_pool(backlog);
+        for (_, other) in self.stalls.0.lock().others.values() {
+            cleared = cleared.wrapping_add(other.cleared);
+        }
         Sample {
             waits,
             places,
             oldest_done: calls.oldest_done,
-            disks: self.motions(&view, backlog, strides),
+            disks: self.motions(&view, backlog, disk_work),
             cleared,
         }
     }
@@ -339,7 +362,7 @@ impl HealthTopic {
             add(Waiter::Recovery, on, backlog.compared);
         }
 
-        let disks = self.base.mirror().status().disks;
+        let disks = self.base.mirror.status().disks;
         let resyncs = || {
             disks
                 .iter()
@@ -387,7 +410,7 @@ impl HealthTopic {
         let next = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs]
             .into_iter()
             .find(|layer| *layer > view.recovered)?;
-        Some(if self.base.cluster().finished() >= next {
+        Some(if self.base.cluster.finished() >= next {
             Awaited::Others(next)
         } else {
             Awaited::Layer(next)
@@ -396,11 +419,11 @@ impl HealthTopic {
 
     /// Returns once no disk has made a write of this node durable for this long.
     pub async fn writes_stand_still(&self, time: Duration) {
-        let mut last = self.base.mirror().backlog().written;
+        let mut last = self.base.mirror.backlog().written;
         let mut idle = Duration::ZERO;
         while idle < time {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let written = self.base.mirror().backlog().written;
+            let written = self.base.mirror.backlog().written;
             idle = if written == last {
                 idle + POLL_INTERVAL
             } else {

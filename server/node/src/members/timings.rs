@@ -46,7 +46,7 @@ impl MemberTopic {
 
         // A new leader begins the wait again.
         let limit = time * 2 + timeouts.waits.dead;
-        let mut views = self.base.cluster().view();
+        let mut views = self.base.cluster.view();
         let settled = views.wait_for(|view| view.config.timeouts(initial).is_settled());
         if !matches!(tokio::time::timeout(limit, settled).await, Ok(Ok(()))) {
             bail!(

@@ -76,11 +76,9 @@ impl MountTopic {
             if let Some(&node) = down.first() {
                 self.health.note_awaited_peer(node);
                 if !std::mem::replace(&mut has_told, true) {
-                    self.base.events().add(
-                        Kind::LetIn,
-                        false,
-                        self.health.wait_for_peer(node).what,
-                    );
+                    self.base
+                        .events
+                        .add(Kind::LetIn, false, self.health.wait_for_peer(node).what);
                 }
             }
             if round > 0 {
@@ -193,7 +191,7 @@ impl sld::AbsencePeers for AbsencePeers {
 
     fn returned(&self, report: Return) {
         if let Some(topic) = self.0.upgrade().filter(|_| report != Return::default()) {
-            topic.base.events().add(
+            topic.base.events.add(
                 Kind::LetIn,
                 report.dropped + report.lost_locks > 0,
                 describe(&report),

@@ -6,7 +6,7 @@ use crate::base::questions::DeadReply;
 use crate::mounts::MountTopic;
 use cluster::config::Config;
 use cluster::{FsId, View, watch};
-use failure::{Context, Outcome, bail};
+use failure::{Context, Failure, Outcome, bail};
 use fs::{FileSystem, FsError};
 use sld::{DiskError, FlushTarget};
 use std::collections::BTreeSet;
@@ -24,71 +24,31 @@ async fn prefetch(fs: Arc<FileSystem>, id: FsId, mut views: watch::Receiver<Arc<
     }
 }
 
+fn no_such_filesystem(config: &Config, name: &str) -> Failure {
+    let formatted = config.filesystems.values().filter(|info| info.formatted);
+    let names = Vec::from_iter(formatted.map(|info| info.name.as_str()));
+    let others = if names.is_empty() {
+        "it has none; make one with 'pulsar mkfs NAME'".into()
+    } else {
+        format!("it has: {}", names.join(", "))
+    };
+
+    let cluster = &config.name;
+    Failure::new(format!(
+        "there is no file system {name} in cluster {cluster}; {others}"
+    ))
+}
+
 impl MountTopic {
     /// Opens a file system, once per node.
     ///
     /// # Errors
     /// If there is none of that name, or it is damaged. Without a majority this waits.
     pub async fn filesystem(&self, name: &str) -> Outcome<(FsId, Arc<FileSystem>)> {
-        let known = |view: &View| {
-            view.config
-                .fs_named(name)
-                .filter(|(_, f)| f.formatted)
-                .map(|(id, _)| id)
-        };
-        let mut views = self.base.cluster.view();
-
-        // Before this node is a member, it does not know which file systems there are.
-        views
-            .wait_for(|v| v.member || known(v).is_some())
-            .await
-            .context(|| format!("cannot open {name}"))?;
-
-        // Another node may have just created the file system.
-        let found =
-            tokio::time::timeout(NEWS_TIME_MAX, views.wait_for(|v| known(v).is_some())).await;
-        let Some(id) = found
-            .ok()
-            .and_then(Result::ok)
-            .and_then(|()| known(&views.borrow()))
-        else {
-            let config = self.base.config();
-            let names: Vec<&str> = config
-                .filesystems
-                .values()
-                .filter(|f| f.formatted)
-                .map(|f| f.name.as_str())
-                .collect();
-            let there = if names.is_empty() {
-                "it has none; make one with 'pulsar mkfs NAME'".into()
-            } else {
-                format!("it has: {}", names.join(", "))
-            };
-            bail!(
-                "there is no file system {name} in cluster {}; {there}",
-                config.name
-            );
-        };
-
+        let id = self.find_formatted(name).await?;
         let open = self.open.lock().entry(id).or_default().clone();
-        let opened = open.get_or_try_init(async || {
-            let mount = || {
-                let host = self.base.host.clone();
-                let clock = Arc::new(move || fs::Time::from_nanos(host.wall_ns()));
-                FileSystem::mount(Arc::new(self.base.sld.disk(id)), clock)
-            };
-            let fs = Arc::new(self.across_reverts(id, mount).await?);
-            fs.on_recall(self.base.recaller(id));
-            fs.set_feed(self.base.feeds.open(id, self.base.sld.disk(id)));
-            self.base
-                .sld
-                .disk(id)
-                .on_lack(self.base.announcer(Notice::Free(id)));
-            self.base
-                .spawn(prefetch(fs.clone(), id, self.base.cluster.view()));
-            fs::Result::Ok(fs)
-        });
-        match opened.await {
+
+        match open.get_or_try_init(|| self.open_first_time(id)).await {
             Ok(fs) => Ok((id, fs.clone())),
             Err(FsError::Disk(DiskError::Corrupt(_))) => bail!(
                 "cannot open {name}: its superblock is damaged on every copy, and has no spare. \
@@ -97,6 +57,47 @@ impl MountTopic {
             ),
             Err(error) => bail!("cannot open {name}: {error}"),
         }
+    }
+
+    /// Waits briefly until this node knows a formatted file system of this name.
+    async fn find_formatted(&self, name: &str) -> Outcome<FsId> {
+        let known = |view: &View| {
+            let (id, info) = view.config.fs_named(name)?;
+            info.formatted.then_some(id)
+        };
+        let mut views = self.base.cluster.view();
+
+        // Before this node is a member, it does not know which file systems there are.
+        views
+            .wait_for(|view| view.member || known(view).is_some())
+            .await
+            .context(|| format!("cannot open {name}"))?;
+
+        // Another node may have just created the file system.
+        let appears = views.wait_for(|view| known(view).is_some());
+        if let Ok(Ok(())) = tokio::time::timeout(NEWS_TIME_MAX, appears).await
+            && let Some(id) = known(&views.borrow())
+        {
+            return Ok(id);
+        }
+        Err(no_such_filesystem(&self.base.config(), name))
+    }
+
+    /// Mounts a file system, and connects it to the other nodes.
+    async fn open_first_time(&self, id: FsId) -> fs::Result<Arc<FileSystem>> {
+        let base = &self.base;
+        let mount = || {
+            let host = base.host.clone();
+            let clock = Arc::new(move || fs::Time::from_nanos(host.wall_ns()));
+            FileSystem::mount(Arc::new(base.sld.disk(id)), clock)
+        };
+        let fs = Arc::new(self.across_reverts(id, mount).await?);
+
+        fs.on_recall(base.recaller(id));
+        fs.set_feed(base.feeds.open(id, base.sld.disk(id)));
+        base.sld.disk(id).on_lack(base.announcer(Notice::Free(id)));
+        base.spawn(prefetch(fs.clone(), id, base.cluster.view()));
+        Ok(fs)
     }
 
     /// Repeats a read that a revert has ended. A mount that waits for a lost copy must succeed once

@@ -3,7 +3,7 @@
 use crate::base::host::Host;
 use crate::base::{Deciders, Layers, NodeBase};
 use crate::damage::DamageTopic;
-use crate::disks::{Device, DiskTopic, ProbeIntervals, disk_id, split_devices};
+use crate::disks::{Device, DiskTopic, ProbeIntervals, SortedDevices, disk_id};
 use crate::health::HealthTopic;
 use crate::members::MemberTopic;
 use crate::mounts::MountTopic;
@@ -104,7 +104,7 @@ impl Node {
         let own = devices.iter().map(|device| id_of(device.uuid)).collect();
         let paths = devices.iter();
         let paths = paths.map(|own| (own.uuid, own.name.clone())).collect();
-        let (known, new) = split_devices(devices, &config, cluster.local());
+        let SortedDevices { known, new } = SortedDevices::of(devices, &config, cluster.local());
 
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
             .context(|| "cannot start".into())?;

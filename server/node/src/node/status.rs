@@ -124,7 +124,7 @@ impl Node {
         };
         let space = async {
             if is_current {
-                self.space.space(&view.config).await
+                self.space.usage_by_name(&view.config).await
             } else {
                 BTreeMap::new()
             }

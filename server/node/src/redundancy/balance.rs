@@ -1,12 +1,13 @@
 //! `pulsar balance`: spreads the copies evenly over the disks.
 
 use crate::redundancy::RedundancyTopic;
-use crate::space::filesystems::changing_disks;
 use cluster::config::{Command, Config, MemberState, PoolCommand};
-use cluster::planner;
+use cluster::{BLOCK_SIZE, DiskId, planner};
 use failure::Outcome;
 use reports::answer::TaskAction;
 use reports::consequences::effects_on_copies;
+use reports::size::human;
+use reports::status::node_name;
 
 impl RedundancyTopic {
     /// Stops or continues the balancing, if the action says so.
@@ -21,6 +22,35 @@ impl RedundancyTopic {
         }
         Ok(())
     }
+}
+
+/// The size of the copies on a disk.
+fn used_bytes(config: &Config, disk: DiskId) -> u64 {
+    let mut bytes = 0;
+    for mirror in config.mirrors.values() {
+        if mirror.members.iter().any(|copy| copy.disk == disk) {
+            bytes += u64::from(mirror.blocks) * BLOCK_SIZE as u64;
+        }
+    }
+    bytes
+}
+
+/// Describes each disk whose load differs between two configurations.
+fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (id, disk) in &before.disks {
+        let old = used_bytes(before, *id);
+        let new = used_bytes(after, *id);
+        if old != new {
+            let node = node_name(before, disk.node);
+            lines.push(format!(
+                "disk {id} on {node} goes from {} to {}",
+                human(old),
+                human(new)
+            ));
+        }
+    }
+    lines
 }
 
 /// Describes the moves that the balancing has yet to make. This takes long in a large cluster.

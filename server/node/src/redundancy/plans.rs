@@ -23,7 +23,7 @@ impl RedundancyTopic {
             checks.observe(config);
 
             let mut command = None;
-            if !view.member || (self.base.deciders)().0 != Some(view.me) {
+            if !view.member || self.base.leader() != Some(view.me) {
                 checks.cancel();
             } else if view.recovered == Layer::Fs {
                 planned.take_if(|(basis, _)| basis != config);

@@ -8,7 +8,7 @@ use failure::{Outcome, bail};
 use reports::answer::Answer;
 use reports::consequences::{Copy, size};
 use reports::rules::sole_copies::{has_only_stranded, require_none_stranded};
-use reports::status::facts::NodeFacts;
+use reports::status::facts::{NodeFacts, RedundancyFacts};
 use reports::status::{PendingDrop, drops};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,18 +23,74 @@ const STANDSTILL: Duration = Duration::from_secs(5);
 
 /// The copies of some mirrors that are in sync.
 fn current(config: &Config, mirrors: &VecSet<MirrorId>) -> BTreeSet<Copy> {
-    let copies = mirrors.iter().flat_map(|id| {
-        config
-            .mirrors
-            .get(id)
-            .into_iter()
-            .flat_map(|m| &m.members)
-            .map(|copy| (*id, copy))
-    });
+    let mut copies = BTreeSet::new();
+    for id in mirrors {
+        let Some(mirror) = config.mirrors.get(id) else {
+            continue;
+        };
+        for copy in &mirror.members {
+            if copy.state == MemberState::InSync {
+                copies.insert((*id, copy.disk));
+            }
+        }
+    }
     copies
-        .filter(|(_, copy)| copy.state == MemberState::InSync)
-        .map(|(id, copy)| (id, copy.disk))
-        .collect()
+}
+
+/// The progress of the copies that a change makes.
+#[derive(Default)]
+struct CopyProgress {
+    /// The size of each copy that it has made, or has yet to make.
+    sizes: BTreeMap<Copy, u64>,
+    done_bytes: u64,
+}
+
+impl CopyProgress {
+    fn total_bytes(&self) -> u64 {
+        self.sizes.values().sum()
+    }
+
+    /// `end` is the configuration after all moves.
+    fn update(
+        &mut self,
+        config: &Config,
+        end: &Config,
+        mirrors: &VecSet<MirrorId>,
+        work: &RedundancyFacts,
+    ) -> Answer {
+        let finished = current(config, mirrors);
+        let left = &current(end, mirrors) - &finished;
+
+        // A later plan may choose other places than the first one foresaw.
+        self.sizes.retain(|copy, _| finished.contains(copy));
+        let mut left_bytes: u64 = 0;
+        for &(mirror, disk) in &left {
+            let bytes = end.mirrors.get(&mirror).map_or(0, size);
+            self.sizes.insert((mirror, disk), bytes);
+            left_bytes += bytes;
+        }
+        for resync in &work.resync {
+            if left.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))) {
+                left_bytes = left_bytes.saturating_sub(resync.scanned_bytes);
+            }
+        }
+
+        // A node that does not answer, or has finished a copy meanwhile, reports too little.
+        let total = self.total_bytes();
+        let reported = total.saturating_sub(left_bytes);
+        self.done_bytes = reported.max(self.done_bytes).min(total);
+
+        let text = if left.is_empty() {
+            "waiting for the other nodes"
+        } else {
+            "making copies"
+        };
+        Answer::Progress {
+            text: text.into(),
+            done: self.done_bytes,
+            total,
+        }
+    }
 }
 
 /// The progress of a change that makes no copies, and only compares those that stay.
@@ -153,74 +209,44 @@ impl RedundancyTopic {
     ) {
         let mut views = self.base.cluster.view();
         let mut known = None::<(Arc<Config>, Config)>;
-        let mut all = BTreeMap::<Copy, u64>::new();
-        let mut done = 0;
+        let mut copying = CopyProgress::default();
         let mut notes = WaitNotes::new();
         let mut comparing = ComparisonProgress::default();
         while !answers.is_closed() {
             let config = views.borrow_and_update().config.clone();
             known.take_if(|(of, _)| *of != config);
             let (_, end) = known.get_or_insert_with(|| (config.clone(), planner::mended(&config)));
-            if mirrors
-                .iter()
-                .all(|id| config.mirrors.get(id) == end.mirrors.get(id))
-                && is_done(&config)
-            {
+            let has_arrived = |id: &MirrorId| config.mirrors.get(id) == end.mirrors.get(id);
+            if mirrors.iter().all(has_arrived) && is_done(&config) {
                 return;
             }
 
-            let left: BTreeSet<Copy> = &current(end, mirrors) - &current(&config, mirrors);
-            let size_of = |mirror: &MirrorId| end.mirrors.get(mirror).map_or(0, size);
-            let mut resyncs = Vec::new();
-            let mut pending = Vec::new();
-            for (_, facts) in self.base.ask_all::<NodeFacts>(()).await {
-                let Some(facts) = facts else { continue };
-                resyncs.extend(facts.redundancy.resync);
-                pending.extend(facts.redundancy.pending_drops);
-            }
-
-            pending.retain(|drop| mirrors.contains(&drop.mirror));
-            if let Some(note) = notes.next(&config, mirrors, &pending) {
+            let mut work = self.work_of_all_nodes().await;
+            work.pending_drops
+                .retain(|drop| mirrors.contains(&drop.mirror));
+            if let Some(note) = notes.next(&config, mirrors, &work.pending_drops) {
                 let _ = answers.send(note).await;
             }
 
-            let of_these = resyncs
-                .iter()
-                .filter(|resync| left.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))));
-            let compared: u64 = of_these.map(|resync| resync.scanned_bytes).sum();
-            let rest = left
-                .iter()
-                .map(|(mirror, _)| size_of(mirror))
-                .sum::<u64>()
-                .saturating_sub(compared);
-
-            // A later plan may choose other places than the first one foresaw.
-            let finished = current(&config, mirrors);
-            all.retain(|copy, _| finished.contains(copy));
-            all.extend(left.iter().map(|copy| (*copy, size_of(&copy.0))));
-            let total: u64 = all.values().sum();
-
-            // A node that does not answer, or has finished a copy meanwhile, reports too little.
-            done = total.saturating_sub(rest).max(done).min(total);
-            let text = if left.is_empty() {
-                "waiting for the other nodes"
-            } else {
-                "making copies"
-            };
-            let mut progress = Answer::Progress {
-                text: text.into(),
-                done,
-                total,
-            };
-            if total == 0 && !pending.is_empty() {
-                progress = comparing.update(&pending);
+            let mut progress = copying.update(&config, end, mirrors, &work);
+            if copying.total_bytes() == 0 && !work.pending_drops.is_empty() {
+                progress = comparing.update(&work.pending_drops);
             }
             let _ = answers.send(progress).await;
-            let _ = tokio::time::timeout(
-                PROGRESS_INTERVAL,
-                views.wait_for(|view| view.config != config),
-            )
-            .await;
+
+            let changed = views.wait_for(|view| view.config != config);
+            let _ = tokio::time::timeout(PROGRESS_INTERVAL, changed).await;
         }
+    }
+
+    /// The resyncs and the pending drops of all nodes that answer.
+    async fn work_of_all_nodes(&self) -> RedundancyFacts {
+        let mut all = RedundancyFacts::default();
+        for (_, facts) in self.base.ask_all::<NodeFacts>(()).await {
+            let Some(facts) = facts else { continue };
+            all.resync.extend(facts.redundancy.resync);
+            all.pending_drops.extend(facts.redundancy.pending_drops);
+        }
+        all
     }
 }

@@ -20,7 +20,7 @@ impl RedundancyTopic {
         keep: &str,
         dry_run: bool,
     ) -> Outcome<String> {
-        if !self.base.cluster().findings().split.is_empty() {
+        if !self.base.cluster.findings().split.is_empty() {
             bail!("the whole cluster has split; 'pulsar status' names the steps that keep a side");
         }
 

@@ -94,13 +94,13 @@ impl RedundancyTopic {
     }
 
     fn order_scrub(&self, order: ScrubOrder) {
-        self.base.mirror().order_scrub(order, self.base.date_s());
+        self.base.mirror.order_scrub(order, self.base.date_s());
     }
 
     /// Whether the schedule may act on the present date. A date before the last scrub restarts the
     /// interval, and its correction would then start a needless scrub. So it must last for a day.
     fn may_schedule_scrubs(&self, first_s: u64) -> bool {
-        let disks = self.base.mirror().status().disks;
+        let disks = self.base.mirror.status().disks;
         let verified = disks.iter().filter_map(|disk| disk.scrub.verified_s());
         let is_early = is_in_future(verified.fold(first_s, u64::max), self.base.date_s());
 
@@ -110,7 +110,7 @@ impl RedundancyTopic {
     }
 
     fn scrub_facts(&self) -> ScrubFacts {
-        let status = self.base.mirror().status();
+        let status = self.base.mirror.status();
         let report = status.scrub;
         ScrubFacts {
             running: report.running,
@@ -144,7 +144,7 @@ pub(crate) async fn run(topic: Arc<RedundancyTopic>, days: u32) {
         .and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
 
     // Until then, this node knows only its own clock.
-    let mut views = topic.base.cluster().view();
+    let mut views = topic.base.cluster.view();
     if views.wait_for(|view| view.member).await.is_err() {
         return;
     }
@@ -161,7 +161,7 @@ pub(crate) async fn run(topic: Arc<RedundancyTopic>, days: u32) {
             topic.order_scrub(ScrubOrder::Schedule { every_s, first_s });
         }
 
-        let disks = topic.base.mirror().status().disks;
+        let disks = topic.base.mirror.status().disks;
         let working = disks.iter().filter(|disk| !disk.faulted);
         if let Some(Some(oldest_s)) = working.map(|disk| disk.scrub.verified_s()).min()
             && oldest_s != first_s

@@ -72,6 +72,70 @@ fn require_numbers(config: &Config, id: FsId, paths: &[String], new: Schedule) -
     Ok(())
 }
 
+/// Fails if a replication, a replica or a tag needs one of these snapshots.
+fn require_deletable(
+    config: &Config,
+    id: FsId,
+    name: &str,
+    numbers: &VecSet<SnapshotPoint>,
+) -> Outcome<()> {
+    let all = config.snapshots_of(id);
+    let is_chosen = |snapshot: &&Snapshot| numbers.contains(&snapshot.number);
+
+    for snapshot in all.shown().filter(is_chosen) {
+        if let Some(target) = all.holder(snapshot) {
+            let held = &snapshot.title.name;
+            let remedy =
+                format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
+            bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
+        }
+    }
+
+    if let Some(whole) = all.last_whole().filter(is_chosen) {
+        bail!(
+            "nothing was deleted: {} is the last whole state of the replica {name}; leave it out",
+            whole.title.name
+        );
+    }
+
+    for snapshot in all.shown().filter(is_chosen) {
+        let Some(tag) = config.retention_of(id).tags_of(snapshot.number).next() else {
+            continue;
+        };
+        let held = &snapshot.title.name;
+        let remedy = if restores::is_tag_of_restore(tag) {
+            "leave it out, or finish the interrupted restore that 'pulsar status' names".into()
+        } else {
+            format!(
+                "leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first"
+            )
+        };
+        bail!("nothing was deleted: {held} has the hold {tag}; {remedy}");
+    }
+    Ok(())
+}
+
+/// The work that uses a snapshot, in the words of `snapshot list`.
+fn users_of(config: &Config, id: FsId, number: SnapshotPoint) -> Vec<String> {
+    let mut users = VecSet::new();
+    for (life, work) in config.retention_of(id).work_on(number) {
+        // The record of a restore says more than the hold that a dead daemon has left.
+        if work != Work::RestoreCommand || !config.has_ended(life) {
+            let Life(node, _) = life;
+            users.insert(format!("{} on {}", word(work), node_name(config, node)));
+        }
+    }
+    users.extend(restores::holders_of(config, id, number));
+    users.to_vec()
+}
+
+/// What a snapshot of directories does if they cannot have one of their own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fallback {
+    Fail,
+    CoverAllFiles,
+}
+
 /// What a schedule keeps, as the rest of a sentence.
 fn keeps(schedule: Schedule, at: Option<&TimeOfDay>) -> String {
     let Schedule {
@@ -108,14 +172,20 @@ impl SnapshotTopic {
     ) -> Outcome<Answer> {
         match order {
             SnapshotOrder::Create(name) => {
-                self.create_snapshot(fs, name, &[], false, answers).await
+                self.create_snapshot(fs, name, &[], Fallback::Fail, answers)
+                    .await
             }
             SnapshotOrder::CreateScoped {
                 name,
                 paths,
                 or_whole,
             } => {
-                self.create_snapshot(fs, name, &normal_paths(&paths), or_whole, answers)
+                let fallback = if or_whole {
+                    Fallback::CoverAllFiles
+                } else {
+                    Fallback::Fail
+                };
+                self.create_snapshot(fs, name, &normal_paths(&paths), fallback, answers)
                     .await
             }
             SnapshotOrder::ScheduleScoped(schedule) => self
@@ -170,7 +240,7 @@ impl SnapshotTopic {
         fs: &str,
         name: Option<String>,
         paths: &[String],
-        or_whole: bool,
+        fallback: Fallback,
         answers: &Answers,
     ) -> Outcome<Answer> {
         let now_s = self.base.checked_date_s().await;
@@ -189,13 +259,15 @@ impl SnapshotTopic {
 
             // The driver of the volumes would print each step as a line of its own.
             let mut progress = |text: &str, done, total| {
-                if !or_whole {
+                if fallback == Fallback::Fail {
                     tell(answers)(text, done, total);
                 }
             };
             match self.prepare_scope(fs, paths, &mut progress).await? {
                 Ok(prepared) => scope = Some(prepared),
-                Err(why) if or_whole => tracing::info!("{fs}@{name} covers all files: {why}"),
+                Err(why) if fallback == Fallback::CoverAllFiles => {
+                    tracing::info!("{fs}@{name} covers all files: {why}")
+                }
                 Err(why) => return Err(why),
             }
         }
@@ -218,17 +290,7 @@ impl SnapshotTopic {
         let config = self.base.config();
         let all = config.snapshots_of(id);
         let retention = config.retention_of(id);
-        let user =
-            |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
-        let users_of = |number| {
-            // The record of a restore says more than the hold that a dead daemon has left.
-            let counts = |(life, work): &(Life, Work)| {
-                *work != Work::RestoreCommand || !config.has_ended(*life)
-            };
-            let mut users = VecSet::from_iter(retention.work_on(number).filter(counts).map(user));
-            users.extend(restores::holders_of(&config, id, number));
-            users.to_vec()
-        };
+
         let held = if with_space {
             Some(fs.held(&mut tell(answers)).await)
         } else {
@@ -252,7 +314,7 @@ impl SnapshotTopic {
                 .tags_of(snapshot.number)
                 .map(String::from)
                 .collect(),
-            used_by: users_of(snapshot.number),
+            used_by: users_of(&config, id, snapshot.number),
             is_scheduled: snapshot.title.origin == Origin::Schedule,
             expires: self.with_expiries(&config, id, |expiries| expiries.date_s(snapshot)),
             is_common: config.end_of(id, snapshot) == Some(Expiry::AfterNext),
@@ -307,44 +369,7 @@ impl SnapshotTopic {
         let config = self.base.config();
         let all = config.snapshots_of(id);
         let numbers = find(name, all, names)?;
-        let chosen = Vec::from_iter(
-            all.shown()
-                .filter(|snapshot| numbers.contains(&snapshot.number)),
-        );
-        if let Some((held, target)) = chosen
-            .iter()
-            .find_map(|snapshot| Some((&snapshot.title.name, all.holder(snapshot)?)))
-        {
-            let remedy =
-                format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
-            bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
-        }
-
-        if let Some(whole) = all
-            .last_whole()
-            .filter(|whole| numbers.contains(&whole.number))
-        {
-            bail!(
-                "nothing was deleted: {} is the last whole state of the replica {name}; leave it \
-                 out",
-                whole.title.name
-            );
-        }
-
-        let tagged = |snapshot: &Snapshot| config.retention_of(id).tags_of(snapshot.number).next();
-        if let Some((held, tag)) = chosen
-            .iter()
-            .find_map(|snapshot| Some((&snapshot.title.name, tagged(snapshot)?)))
-        {
-            let remedy = if restores::is_tag_of_restore(tag) {
-                "leave it out, or finish the interrupted restore that 'pulsar status' names".into()
-            } else {
-                format!(
-                    "leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first"
-                )
-            };
-            bail!("nothing was deleted: {held} has the hold {tag}; {remedy}");
-        }
+        require_deletable(&config, id, name, &numbers)?;
 
         let list = names_of(all, &numbers);
         if dry_run {

@@ -3,7 +3,7 @@
 //! The guards are the truth, and the configuration follows them. So a node that returns in a new
 //! incarnation holds its snapshots again, and a guard ends without a wait.
 //!
-//! Excludes: the holds of a daemon that has ended (`upkeep::snapshots`).
+//! Excludes: the holds of a daemon that has ended (`jobs`).
 
 use crate::base::NEWS_TIME_MAX;
 use crate::snapshots::SnapshotTopic;
@@ -17,10 +17,18 @@ use reports::rules::expiry::LIFETIME_S;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
+/// A snapshot that some work of this daemon needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Hold {
+    fs: FsId,
+    number: SnapshotPoint,
+    work: Work,
+}
+
 /// The guards of a daemon.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    all: Mutex<Vec<(FsId, SnapshotPoint, Work)>>,
+    all: Mutex<Vec<Hold>>,
     changed: Notify,
     /// An older set of holds must not overtake a newer one.
     recording: tokio::sync::Mutex<()>,
@@ -30,15 +38,18 @@ pub(crate) struct Holds {
 /// it, unless the work is a restore.
 #[derive(Debug)]
 #[must_use = "the hold ends with this value"]
-pub struct SnapshotHold(Arc<Holds>, (FsId, SnapshotPoint, Work));
+pub struct SnapshotHold {
+    holds: Arc<Holds>,
+    hold: Hold,
+}
 
 impl Drop for SnapshotHold {
     fn drop(&mut self) {
-        let mut all = self.0.all.lock();
-        if let Some(at) = all.iter().position(|hold| *hold == self.1) {
+        let mut all = self.holds.all.lock();
+        if let Some(at) = all.iter().position(|hold| *hold == self.hold) {
             all.swap_remove(at);
         }
-        self.0.changed.notify_one();
+        self.holds.changed.notify_one();
     }
 }
 
@@ -72,9 +83,13 @@ impl SnapshotTopic {
 
     /// Holds a snapshot for work that must not wait.
     pub fn hold_snapshot_soon(&self, fs: FsId, number: SnapshotPoint, work: Work) -> SnapshotHold {
-        self.holds.all.lock().push((fs, number, work));
+        let hold = Hold { fs, number, work };
+        self.holds.all.lock().push(hold);
         self.holds.changed.notify_one();
-        SnapshotHold(self.holds.clone(), (fs, number, work))
+        SnapshotHold {
+            holds: self.holds.clone(),
+            hold,
+        }
     }
 
     /// Holds a snapshot, unless this daemon does the same work in that file system already.
@@ -86,11 +101,16 @@ impl SnapshotTopic {
         work: Work,
     ) -> Option<SnapshotHold> {
         let mut all = self.holds.all.lock();
-        if all.iter().any(|(own, _, same)| *own == fs && *same == work) {
+        if all.iter().any(|hold| hold.fs == fs && hold.work == work) {
             return None;
         }
-        all.push((fs, number, work));
-        Some(SnapshotHold(self.holds.clone(), (fs, number, work)))
+
+        let hold = Hold { fs, number, work };
+        all.push(hold);
+        Some(SnapshotHold {
+            holds: self.holds.clone(),
+            hold,
+        })
     }
 
     /// Makes the configuration show the guards of a file system.
@@ -99,17 +119,12 @@ impl SnapshotTopic {
         let view = self.base.cluster.view().borrow().clone();
         let config = &view.config;
         let life = view.config.life_of(view.me);
-        let is_held = |(own, number, _): &&(FsId, SnapshotPoint, Work)| {
-            *own == fs && config.snapshots_of(fs).numbered(*number).is_some()
-        };
-        let held = VecSet::from_iter(
-            self.holds
-                .all
-                .lock()
-                .iter()
-                .filter(is_held)
-                .map(|(_, number, work)| (*number, *work)),
-        );
+        let mut held = VecSet::new();
+        for hold in self.holds.all.lock().iter() {
+            if hold.fs == fs && config.snapshots_of(fs).numbered(hold.number).is_some() {
+                held.insert((hold.number, hold.work));
+            }
+        }
 
         let is_known = config
             .retention_of(fs)
@@ -120,13 +135,8 @@ impl SnapshotTopic {
         // Before this node is a member, the configuration shows the incarnation of its predecessor.
         if !is_known && view.member {
             // The cluster refuses this only if the file system is gone.
-            let _ = self
-                .base
-                .commit(Command::Pool(PoolCommand::Retention(
-                    fs,
-                    RetentionCommand::Work(life, held),
-                )))
-                .await;
+            let record = PoolCommand::Retention(fs, RetentionCommand::Work(life, held));
+            let _ = self.base.commit(Command::Pool(record)).await;
         }
     }
 

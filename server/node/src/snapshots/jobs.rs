@@ -2,6 +2,7 @@
 
 use crate::base::jobs::{RETRY, Recurring};
 use crate::snapshots::SnapshotTopic;
+use crate::snapshots::schedules::DeletionCause;
 use cluster::config::{Config, Life, RetentionCommand, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecSet};
 use failure::Outcome;
@@ -105,7 +106,7 @@ impl Recurring for Job {
 
     async fn run(self, topic: &Arc<SnapshotTopic>, name: &str) -> Outcome<()> {
         let (id, _) = topic.mounts.filesystem(name).await?;
-        let quiet = &mut |_: &str, _, _| {};
+
         match self {
             Job::Schedule => topic.follow_schedule(name, &[]).await,
             Job::ScopedSchedules => topic.follow_scoped_schedules(id, name).await,
@@ -115,52 +116,54 @@ impl Recurring for Job {
                     .delete_snapshots(id, abandoned(&config, config.snapshots_of(id)))
                     .await
             }
-            Job::Sweep => {
-                sleep(SWEEP_DELAY).await;
-                if let skipped @ 1.. = topic.free_deleted(name, quiet).await? {
-                    let text = format!(
-                        "{skipped} damaged files keep the blocks of deleted snapshots; run \
-                         'pulsar fsck {name}'"
-                    );
-                    topic.base.events().add(Kind::Task, true, text);
-                }
-                Ok(())
-            }
-            Job::Expire => {
-                let config = topic.base.config();
-                let due = expired(topic, &config, id);
-                let has_schedule = Periods::of(&config, id).is_some();
+            Job::Sweep => topic.sweep_deleted(name).await,
+            Job::Expire => topic.delete_expired(id, name).await,
+            Job::Release => topic.release_ended_holds(id).await,
+        }
+    }
+}
 
-                // The schedule of a replica may want a snapshot whose date comes before the next
-                // run.
-                for own in config
-                    .snapshots_of(id)
-                    .shown()
-                    .filter(|snapshot| due.contains(&snapshot.number))
-                {
-                    if has_schedule && own.has_arrived_whole() {
-                        topic.retire_received(id, own).await?;
-                    }
-                }
+impl SnapshotTopic {
+    async fn sweep_deleted(&self, name: &str) -> Outcome<()> {
+        sleep(SWEEP_DELAY).await;
 
-                let expired = expired(topic, &topic.base.config(), id);
-                topic
-                    .delete_aloud(id, expired, false, |list| {
-                        format!("{name} has deleted its expired snapshots: {list}")
-                    })
-                    .await
-            }
-            Job::Release => {
-                let ended = ended_holders(&topic.base.config(), id);
-                sleep(HOLDS_OUTLAST).await;
-                for life in ended {
-                    topic
-                        .change_retention(id, RetentionCommand::Work(life, VecSet::new()))
-                        .await?;
-                }
-                Ok(())
+        let skipped = self.free_deleted(name, &mut |_, _, _| {}).await?;
+        if skipped > 0 {
+            let text = format!(
+                "{skipped} damaged files keep the blocks of deleted snapshots; run 'pulsar fsck \
+                 {name}'"
+            );
+            self.base.events.add(Kind::Task, true, text);
+        }
+        Ok(())
+    }
+
+    async fn delete_expired(&self, id: FsId, name: &str) -> Outcome<()> {
+        let config = self.base.config();
+        let due = expired(self, &config, id);
+        let has_schedule = Periods::of(&config, id).is_some();
+
+        // The schedule of a replica may want a snapshot whose date comes before the next run.
+        for snapshot in config.snapshots_of(id).shown() {
+            if has_schedule && due.contains(&snapshot.number) && snapshot.has_arrived_whole() {
+                self.retire_received(id, snapshot).await?;
             }
         }
+
+        let still_due = expired(self, &self.base.config(), id);
+        self.delete_with_event(id, name, still_due, DeletionCause::Expiry)
+            .await
+    }
+
+    async fn release_ended_holds(&self, id: FsId) -> Outcome<()> {
+        let ended = ended_holders(&self.base.config(), id);
+        sleep(HOLDS_OUTLAST).await;
+
+        for life in ended {
+            let release = RetentionCommand::Work(life, VecSet::new());
+            self.change_retention(id, release).await?;
+        }
+        Ok(())
     }
 }
 

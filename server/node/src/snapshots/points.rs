@@ -12,7 +12,7 @@
 //! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
 //!
 //! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command
-//! (`upkeep::snapshots`).
+//! (`jobs`).
 
 use crate::base::questions::{SnapshotReply, SnapshotStep};
 use crate::base::task_locks::{PROGRESS_INTERVAL, Task};
@@ -52,6 +52,9 @@ pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3);
 /// The pause before the next attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// The reply to a step that has succeeded, and stops no writers.
+const NO_COUNTER: u64 = 0;
+
 /// The snapshot that a snapshot point is to make.
 pub(crate) struct Wanted {
     pub(super) title: Title,
@@ -82,6 +85,39 @@ impl Start {
             None
         }
     }
+}
+
+/// The newest write of all nodes before their writers have stopped.
+struct LastWrite {
+    counter: u64,
+}
+
+/// The time and the attempts that a coordinator has spent.
+struct Effort {
+    began: Instant,
+    attempts: u32,
+}
+
+impl Effort {
+    fn new() -> Effort {
+        Effort {
+            began: Instant::now(),
+            attempts: 0,
+        }
+    }
+
+    /// One long drain may use up the time, and another snapshot point may then come first. So only
+    /// a failure ends the attempts before there were [`ATTEMPTS_MIN`].
+    fn is_used_up(&self, last_attempt: &Outcome<()>) -> bool {
+        let has_tried_enough = last_attempt.is_err() || self.attempts >= ATTEMPTS_MIN;
+        has_tried_enough && self.began.elapsed() > TRYING_MAX
+    }
+}
+
+fn not_taken(why: &str) -> Failure {
+    Failure::new(format!(
+        "no snapshot was taken: {why}; see 'pulsar status', and try again"
+    ))
 }
 
 /// Whether this node is a member of an epoch that has not recovered yet.
@@ -281,6 +317,7 @@ impl SnapshotTopic {
         receiver.await.context(|| "the daemon is stopping".into())?
     }
 
+    /// Repeats the attempts until the snapshot exists, or cannot come any more.
     async fn try_snapshots(
         &self,
         fs: FsId,
@@ -288,15 +325,15 @@ impl SnapshotTopic {
         is_wanted: &(dyn Fn() -> bool + Sync),
     ) -> Outcome<Snapshot> {
         let title = &wanted.title;
-        let mut began = Instant::now();
         let is_own =
-            |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
-        let mut attempts = 0;
+            |made: &&Snapshot| made.title.name == title.name && made.title.uuid == title.uuid;
+        let mut effort = Effort::new();
         let start = Start {
-            at: began,
+            at: effort.began,
             epoch: self.base.config().epoch,
             life: self.base.config().life_of(self.base.cluster.local()),
         };
+
         loop {
             while self.base.sld.awaited().is_some() {
                 sleep(PAUSE).await;
@@ -304,17 +341,10 @@ impl SnapshotTopic {
                 if !is_wanted() {
                     bail!("the command was interrupted");
                 }
-                began = Instant::now();
-                attempts = 0;
+                effort = Effort::new();
             }
 
-            if self.is_redundant(&self.base.config(), fs, wanted) {
-                bail!("the schedule already has a snapshot of this period");
-            }
-            self.base
-                .config()
-                .admit_snapshot(fs, title, wanted.expiry)
-                .map_err(Failure::new)?;
+            self.require_admitted(fs, wanted)?;
             let epoch = self.base.config().epoch;
             let tried = self.try_snapshot(fs, wanted, &start).await;
             let config = self.base.config();
@@ -324,31 +354,73 @@ impl SnapshotTopic {
                 return Ok(made.clone());
             }
             if let Some(why) = start.why_outdated(&config, fs) {
-                bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
+                return Err(not_taken(why));
             }
 
             // A hanging disk holds up each flush and each recovery, until a new epoch leaves it
             // out. So a change of the cluster renews the time, for as long as a flush may take.
-            let view = self.base.cluster.view().borrow().clone();
-            let is_changing = view.config.epoch != epoch || is_recovering(&view);
-            if is_changing && start.at.elapsed() < DRAIN_MAX && is_wanted() {
-                began = Instant::now();
+            if self.is_changing_since(epoch) && start.at.elapsed() < DRAIN_MAX && is_wanted() {
+                effort.began = Instant::now();
             }
 
-            // One long drain may use up the time, and another snapshot point may then come first.
-            attempts += 1;
-            if began.elapsed() > TRYING_MAX
-                && self.base.sld.awaited().is_none()
-                && (tried.is_err() || attempts >= ATTEMPTS_MIN)
-            {
-                let why = tried.err().map_or_else(
-                    || "other snapshots or a change of the cluster came first".into(),
-                    |why| why.message,
-                );
-                bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
+            effort.attempts += 1;
+            if effort.is_used_up(&tried) && self.base.sld.awaited().is_none() {
+                return Err(match tried {
+                    Ok(()) => not_taken("other snapshots or a change of the cluster came first"),
+                    Err(why) => not_taken(&why.message),
+                });
             }
-
             sleep(PAUSE).await;
+        }
+    }
+
+    /// Fails if the newest configuration has no place for the snapshot.
+    fn require_admitted(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
+        if self.is_redundant(&self.base.config(), fs, wanted) {
+            bail!("the schedule already has a snapshot of this period");
+        }
+        let admitted = self
+            .base
+            .config()
+            .admit_snapshot(fs, &wanted.title, wanted.expiry);
+        admitted.map_err(Failure::new)
+    }
+
+    fn is_changing_since(&self, epoch: Epoch) -> bool {
+        let view = self.base.cluster.view().borrow().clone();
+        view.config.epoch != epoch || is_recovering(&view)
+    }
+
+    /// The newest configuration, unless something keeps the cluster from taking the snapshot now.
+    fn config_if_ready(&self, fs: FsId, wanted: &Wanted) -> Outcome<Arc<Config>> {
+        let view = self.base.cluster.view().borrow().clone();
+        if let Some(why) = obstacle(&view, fs) {
+            return Err(Failure::new(why));
+        }
+
+        // The snapshot would keep false holes and wrong pointers for good, and nothing would fail
+        // its reads there after the repair. That of a count does not last.
+        let is_for_count = matches!(wanted.title.origin, Origin::Count(_));
+        if !is_for_count && !view.config.suspects(fs).is_empty() {
+            return Err(Failure::new(fs::snapshot::AWAITS_REPAIR));
+        }
+        Ok(view.config.clone())
+    }
+
+    /// Returns once each node has little left to write.
+    async fn drain_all_nodes(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
+        let began = Instant::now();
+        loop {
+            // Each request keeps the quick nodes ready, too.
+            let config = self.config_if_ready(fs, wanted)?;
+            match self
+                .step_on_all_nodes(&config, SnapshotStep::Prepare(fs), HOLD_MAX)
+                .await
+            {
+                Ok(_) => return Ok(()),
+                Err(slow) if began.elapsed() > DRAIN_MAX => return Err(slow),
+                Err(_) => sleep(PAUSE).await,
+            }
         }
     }
 
@@ -365,30 +437,8 @@ impl SnapshotTopic {
 
     /// Only the configuration tells whether the attempt has made the snapshot.
     async fn try_snapshot(&self, fs: FsId, wanted: &Wanted, start: &Start) -> Outcome<()> {
-        let ready = || {
-            let view = self.base.cluster.view().borrow().clone();
-            // The snapshot would keep false holes and wrong pointers for good, and nothing would
-            // fail its reads there after the repair. That of a count does not last.
-            let is_for_count = matches!(wanted.title.origin, Origin::Count(_));
-            let awaits_repair = !is_for_count && !view.config.suspects(fs).is_empty();
-            obstacle(&view, fs)
-                .or(awaits_repair.then_some(fs::snapshot::AWAITS_REPAIR))
-                .map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
-        };
-
-        // Each request keeps the quick nodes ready, too.
-        let began = Instant::now();
-        while let Err(slow) = self
-            .step(&*ready()?, SnapshotStep::Prepare(fs), HOLD_MAX)
-            .await
-        {
-            if began.elapsed() > DRAIN_MAX {
-                return Err(slow);
-            }
-            sleep(PAUSE).await;
-        }
-
-        let config = ready()?;
+        self.drain_all_nodes(fs, wanted).await?;
+        let config = self.config_if_ready(fs, wanted)?;
         // The epoch has recovered, so the shared disk knows who is absent in it.
         if self.base.sld.awaited().is_some() {
             return Ok(());
@@ -430,9 +480,8 @@ impl SnapshotTopic {
         scope: SnapshotScope,
     ) -> Outcome<()> {
         self.base.checked_date_s().await;
-        let counter = self
-            .step(config, SnapshotStep::Hold(fs, attempt), HOLD_MAX)
-            .await?;
+        let hold = SnapshotStep::Hold(fs, attempt);
+        let LastWrite { counter } = self.step_on_all_nodes(config, hold, HOLD_MAX).await?;
         let title = Title {
             taken: self.base.date_s(),
             ..wanted.title.clone()
@@ -463,7 +512,7 @@ impl SnapshotTopic {
     /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
     pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
         let step = SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision);
-        let _ = self.step(config, step, NEWS_TIME_MAX).await;
+        let _ = self.step_on_all_nodes(config, step, NEWS_TIME_MAX).await;
     }
 
     async fn until_ended(&self, fs: FsId, attempt: Attempt) {
@@ -475,22 +524,30 @@ impl SnapshotTopic {
             .await;
     }
 
-    /// Makes all nodes of a configuration take a step. Returns the highest of their clocks.
-    async fn step(&self, config: &Config, step: SnapshotStep, limit: Duration) -> Outcome<u64> {
+    /// Makes all nodes of a configuration take a step. Only [`SnapshotStep::Hold`] finds their last
+    /// write.
+    async fn step_on_all_nodes(
+        &self,
+        config: &Config,
+        step: SnapshotStep,
+        limit: Duration,
+    ) -> Outcome<LastWrite> {
         let nodes = Vec::from_iter(config.up());
         let replies = self
             .base
             .ask_within::<SnapshotReply>(&nodes, step, limit)
             .await;
 
-        let mut highest = 0;
+        let mut last = LastWrite {
+            counter: NO_COUNTER,
+        };
         for node in nodes {
-            let Some(clock) = replies.get(&node).and_then(|reply| reply.clock) else {
+            let Some(counter) = replies.get(&node).and_then(|reply| reply.clock) else {
                 bail!("node {} has not flushed in time", node_name(config, node));
             };
-            highest = highest.max(clock);
+            last.counter = last.counter.max(counter);
         }
-        Ok(highest)
+        Ok(last)
     }
 
     /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a
@@ -506,9 +563,11 @@ impl SnapshotTopic {
             .then(|| self.base.sld.disk(fs));
         let clock = async move {
             match step {
-                SnapshotStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(0),
+                SnapshotStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(NO_COUNTER),
                 SnapshotStep::Hold(_, attempt) => disk?.hold_for_snapshot(attempt).await,
-                SnapshotStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
+                SnapshotStep::CatchUp(_, revision) => {
+                    disk?.catch_up(revision).await.then_some(NO_COUNTER)
+                }
             }
         };
         let view = self.base.cluster.view();
@@ -567,8 +626,9 @@ impl SnapshotTopic {
     /// theirs.
     pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
         let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
-        obstacle(&self.base.cluster.view().borrow(), id)
-            .map_or(Ok(()), |why| Err(Failure::new(why)))?;
+        if let Some(why) = obstacle(&self.base.cluster.view().borrow(), id) {
+            return Err(Failure::new(why));
+        }
         let _lock = Task::Expiry.task_lock(id, &fs, progress).await?;
         let config = self.base.config();
         let snapshots = config.snapshots_of(id);
@@ -579,12 +639,8 @@ impl SnapshotTopic {
         if !config.suspects(id).is_empty() {
             bail!("the repair after the accepted loss must end first");
         }
-        self.step(
-            &config,
-            SnapshotStep::CatchUp(id, snapshots.revision),
-            FLUSH_MAX,
-        )
-        .await?;
+        let catch_up = SnapshotStep::CatchUp(id, snapshots.revision);
+        self.step_on_all_nodes(&config, catch_up, FLUSH_MAX).await?;
 
         let are_all_up = config.up().len() == config.nodes.len();
         let skipped = fs

@@ -4,9 +4,10 @@
 
 use crate::snapshots::SnapshotTopic;
 use crate::snapshots::scopes::{SortedPaths, sort_paths};
-use cluster::config::{Config, Origin, SnapshotPoint};
+use cluster::config::{Config, Origin, Snapshot, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecSet};
 use failure::{Context, Failure, Outcome, bail};
+use fs::FileSystem;
 use reports::events::Kind;
 use reports::rules::schedule::{self, Periods};
 use reports::snapshots::{RefusedSchedule, names_of};
@@ -15,45 +16,95 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The interval between two looks for work.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The name of a scheduled snapshot has the time, so it is another one after this pause.
+const NEW_NAME_AFTER: Duration = Duration::from_secs(1);
 
-/// The bytes that must become free for a need: with a schedule's margin, and without it.
-fn lacks(usage: sld::Usage, needed_bytes: u64) -> [u64; 2] {
-    if usage.is_partial {
-        return [0, 0];
+/// The bytes that must become free before some more fit into a file system.
+#[derive(Default)]
+struct Shortfall {
+    /// With the free space that a schedule wants to leave.
+    with_margin_bytes: u64,
+    without_margin_bytes: u64,
+}
+
+impl Shortfall {
+    /// There is none while a part of the usage is unknown.
+    fn of(usage: sld::Usage, needed_bytes: u64) -> Shortfall {
+        if usage.is_partial {
+            return Shortfall::default();
+        }
+
+        let without_margin_bytes = needed_bytes.saturating_sub(usage.available() * BLOCK);
+        let mut space = SpaceUse::of(usage);
+        space.used_bytes = space.used_bytes.saturating_add(needed_bytes);
+        Shortfall {
+            with_margin_bytes: space.lack().saturating_add(without_margin_bytes),
+            without_margin_bytes,
+        }
     }
+}
 
-    let bare = needed_bytes.saturating_sub(usage.available() * BLOCK);
-    let mut space = SpaceUse::of(usage);
-    space.used_bytes = space.used_bytes.saturating_add(needed_bytes);
-    [space.lack().saturating_add(bare), bare]
+/// Why the cluster deletes snapshots without a command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeletionCause {
+    Expiry,
+    ScheduleLacksSpace,
+    DefaultScheduleLacksSpace,
+}
+
+impl DeletionCause {
+    fn describe(self, fs_name: &str, list: &str) -> String {
+        match self {
+            Self::Expiry => format!("{fs_name} has deleted its expired snapshots: {list}"),
+            Self::ScheduleLacksSpace => {
+                format!("{fs_name} lacks space, so its schedule deletes snapshot {list}")
+            }
+            Self::DefaultScheduleLacksSpace => {
+                format!("{fs_name} lacks space, so its default schedule deletes {list}")
+            }
+        }
+    }
+}
+
+/// The snapshots that a schedule may delete for space. The newest one always stays, and so do the
+/// last one of a missing directory and those with a hold.
+fn dispensable(config: &Config, id: FsId, paths: &[String]) -> VecSet<SnapshotPoint> {
+    let gaps = schedule::gaps(config.snapshots_of(id), paths);
+    let last_ones = schedule::last_before_gaps(&gaps, &VecSet::new());
+    let retention = config.retention_of(id);
+
+    let mut older = VecSet::from_iter(gaps.iter().rev().skip(1).map(|(number, _)| *number));
+    older.retain(|number| !last_ones.contains(number) && !retention.holds(*number));
+    older
+}
+
+async fn usage_of(fs: &FileSystem) -> Outcome<sld::Usage> {
+    fs.disk().usage().await.context(space_is_unknown)
+}
+
+fn space_is_unknown() -> String {
+    "the free space is unknown".into()
 }
 
 impl SnapshotTopic {
     /// Deletes snapshots, and names them in an event.
-    pub(crate) async fn delete_aloud(
+    pub(super) async fn delete_with_event(
         &self,
         id: FsId,
+        name: &str,
         numbers: VecSet<SnapshotPoint>,
-        warns: bool,
-        text: impl FnOnce(String) -> String,
+        cause: DeletionCause,
     ) -> Outcome<()> {
         let before = self.base.config();
         self.delete_snapshots(id, numbers.clone()).await?;
-        let gone = VecSet::from_iter(numbers.into_iter().filter(|snapshot_point| {
-            self.base
-                .config()
-                .snapshots_of(id)
-                .numbered(*snapshot_point)
-                .is_none()
-        }));
+
+        let after = self.base.config();
+        let mut gone = numbers;
+        gone.retain(|number| after.snapshots_of(id).numbered(*number).is_none());
         if !gone.is_empty() {
-            self.base.events().add(
-                Kind::Task,
-                warns,
-                text(names_of(before.snapshots_of(id), &gone)),
-            );
+            let text = cause.describe(name, &names_of(before.snapshots_of(id), &gone));
+            let is_bad = cause != DeletionCause::Expiry;
+            self.base.events.add(Kind::Task, is_bad, text);
         }
 
         Ok(())
@@ -88,21 +139,14 @@ impl SnapshotTopic {
 
         self.delete_snapshots(id, self.thinned(&config, id)).await?;
         self.make_space(name, 0).await?;
-        let mut is_due = self.is_snapshot_due(&config, id, paths);
-        let may_delete = periods.schedule.deletes_when_full;
-
-        // The status names the directories that the last snapshot lacks. One that is back gets its
-        // snapshot at once, because it may be away again whenever a period begins.
-        let left_out = schedule::left_out(config.snapshots_of(id), paths);
+        let has_new_period = self.is_snapshot_due(&config, id, paths);
         let mut returned = Vec::new();
-        if !is_due && !left_out.is_empty() {
-            let sorted = sort_paths(&fs, name, left_out).await?;
-            returned = sorted.fit;
-            is_due = !returned.is_empty();
-            if !is_due {
-                self.note_refusal(id, paths, &sorted.unfit, sorted.why.as_ref());
-            }
+        if !has_new_period {
+            let left_out = schedule::left_out(config.snapshots_of(id), paths);
+            returned = self.returned_paths(id, name, &fs, paths, left_out).await?;
         }
+        let is_due = has_new_period || !returned.is_empty();
+        let may_delete = periods.schedule.deletes_when_full;
 
         // A snapshot point could meet a replica in the middle of a stream, and its source could
         // fill it to get an administrator's snapshots deleted.
@@ -112,8 +156,7 @@ impl SnapshotTopic {
 
         // The free space must be newer than the news of a sweep's end.
         let config = self.base.config();
-        let unknown = || "the free space is unknown".to_owned();
-        let usage = fs.disk().usage().await.context(unknown)?;
+        let usage = usage_of(&fs).await?;
         let snapshots = config.snapshots_of(id);
         let lack = SpaceUse::of(usage).lack();
         if lack == 0 {
@@ -128,17 +171,48 @@ impl SnapshotTopic {
             return Ok(());
         }
 
-        // The newest snapshot always stays, and so does the last one of a missing directory.
-        let gaps = schedule::gaps(snapshots, paths);
-        let last_ones = schedule::last_before_gaps(&gaps, &VecSet::new());
-        let older = gaps.iter().rev().skip(1).map(|(number, _)| *number);
-        let older = older.filter(|number| !last_ones.contains(number));
-        let candidates =
-            VecSet::from_iter(older.filter(|number| !config.retention_of(id).holds(*number)));
+        let candidates = dispensable(&config, id, paths);
         if !may_delete || usage.is_partial || candidates.is_empty() {
             bail!("less than 5 % of the space is free: it pauses");
         }
 
+        let chosen = self
+            .choose_for_space(id, &fs, snapshots, &candidates, lack)
+            .await?;
+        self.delete_with_event(id, name, chosen, DeletionCause::ScheduleLacksSpace)
+            .await
+    }
+
+    /// Finds those of the directories that a schedule's last snapshot has left out which are back.
+    /// They get a snapshot at once, because they may be away again whenever a period begins.
+    async fn returned_paths(
+        &self,
+        id: FsId,
+        name: &str,
+        fs: &FileSystem,
+        paths: &[String],
+        left_out: &[String],
+    ) -> Outcome<Vec<String>> {
+        if left_out.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let sorted = sort_paths(fs, name, left_out).await?;
+        if sorted.fit.is_empty() {
+            self.note_refusal(id, paths, &sorted.unfit, sorted.why.as_ref());
+        }
+        Ok(sorted.fit)
+    }
+
+    /// Chooses the candidates whose deletion ends a lack of space.
+    async fn choose_for_space(
+        &self,
+        id: FsId,
+        fs: &FileSystem,
+        snapshots: &Snapshots,
+        candidates: &VecSet<SnapshotPoint>,
+        lack_bytes: u64,
+    ) -> Outcome<VecSet<SnapshotPoint>> {
         self.require_all_space(id)?;
         let held = fs
             .held(&mut |_, _, _| {})
@@ -146,22 +220,19 @@ impl SnapshotTopic {
             .context(|| "cannot count the blocks of the snapshots".into())?;
 
         // The count can take long, and users may have made space meanwhile.
-        let usage = fs.disk().usage().await.context(unknown)?;
+        let usage = usage_of(fs).await?;
         self.require_all_space(id)?;
-        let lack = lack.min(SpaceUse::of(usage).lack());
-        let Some(chosen) = schedule::sacrifice(&candidates, |numbers| {
-            held.freed_by(numbers, snapshots) * BLOCK >= lack
+        let lack_bytes = lack_bytes.min(SpaceUse::of(usage).lack());
+
+        let Some(chosen) = schedule::sacrifice(candidates, |numbers| {
+            held.freed_by(numbers, snapshots) * BLOCK >= lack_bytes
         }) else {
             bail!(
                 "less than 5 % of the space is free, and its snapshots hold too little to change \
                  that: it pauses"
             );
         };
-
-        self.delete_aloud(id, chosen, true, |list| {
-            format!("{name} lacks space, so its schedule deletes snapshot {list}")
-        })
-        .await
+        Ok(chosen)
     }
 
     /// Deletes the oldest snapshots of a replica's default schedule, if that makes space for
@@ -179,22 +250,25 @@ impl SnapshotTopic {
             return Ok(());
         }
 
-        let unknown = || "the free space is unknown".to_owned();
-        let usage = fs.disk().usage().await.context(unknown)?;
-        if lacks(usage, needed_bytes) == [0, 0] || config.awaits_space_for(id) {
+        let shortfall = Shortfall::of(usage_of(&fs).await?, needed_bytes);
+        if shortfall.with_margin_bytes == 0 || config.awaits_space_for(id) {
             return Ok(());
         }
 
         // An earlier deletion may free enough.
         let quiet = &mut |_: &str, _, _| {};
         self.free_deleted(name, quiet).await?;
-        let held = fs.held(quiet).await.context(unknown)?;
-        let usage = fs.disk().usage().await.context(unknown)?;
-        let chosen = lacks(usage, needed_bytes).into_iter().find_map(|lack| {
+        let held = fs.held(quiet).await.context(space_is_unknown)?;
+        let usage = usage_of(&fs).await?;
+
+        let shortfall = Shortfall::of(usage, needed_bytes);
+        let freeing = |bytes: u64| {
             schedule::sacrifice(&candidates, |numbers| {
-                held.freed_by(numbers, all) * BLOCK >= lack
+                held.freed_by(numbers, all) * BLOCK >= bytes
             })
-        });
+        };
+        let chosen = freeing(shortfall.with_margin_bytes)
+            .or_else(|| freeing(shortfall.without_margin_bytes));
 
         // A failure makes the schedule pause, instead of counting again at once.
         if needed_bytes == 0
@@ -205,15 +279,11 @@ impl SnapshotTopic {
         }
 
         // The count can take long, and an administrator may have set a schedule meanwhile.
-        let is_default = self
-            .base
-            .config()
-            .snapshots_of(id)
-            .as_replica
-            .has_default_schedule;
+        let config = self.base.config();
+        let is_default = config.snapshots_of(id).as_replica.has_default_schedule;
         if is_default && let Some(chosen) = chosen {
-            let text = |list| format!("{name} lacks space, so its default schedule deletes {list}");
-            self.delete_aloud(id, chosen, true, text).await?;
+            let cause = DeletionCause::DefaultScheduleLacksSpace;
+            self.delete_with_event(id, name, chosen, cause).await?;
             self.free_deleted(name, quiet).await?;
         }
         Ok(())
@@ -252,6 +322,39 @@ impl SnapshotTopic {
         all.clone()
     }
 
+    /// Takes a scheduled snapshot of those directories that can have one. A missing directory must
+    /// not cost the others their snapshots.
+    async fn snapshot_fit_paths(
+        self: &Arc<Self>,
+        id: FsId,
+        name: &str,
+        paths: &[String],
+    ) -> Outcome<Snapshot> {
+        let (_, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let SortedPaths { fit, unfit, why } = sort_paths(&fs, name, paths).await?;
+        if let Some(why) = why.as_ref().filter(|_| fit.is_empty()) {
+            self.note_refusal(id, paths, paths, Some(why));
+            bail!("{why}");
+        }
+
+        let prepared = self.prepare_scope(name, &fit, &mut |_, _, _| {}).await?;
+        let prepared = prepared.and_then(|scope| scope.leave_out(unfit.clone()));
+        match &prepared {
+            Ok(_) => self.note_refusal(id, paths, &unfit, why.as_ref()),
+            Err(refusal) => self.note_refusal(id, paths, paths, Some(refusal)),
+        }
+        let scope = prepared?;
+
+        // Another schedule may have volumes whose names begin alike.
+        let title = || schedule::name_for(&fit, self.base.date_s(), self.base.host.random());
+        let config = self.base.config();
+        if config.snapshots_of(id).named(&title()).is_some() {
+            sleep(NEW_NAME_AFTER).await;
+        }
+        self.take_scoped(scope, title(), Origin::Schedule, None)
+            .await
+    }
+
     /// Takes the snapshot of a new period, or one for the directories that have `returned`.
     async fn take_due_snapshot(
         self: &Arc<Self>,
@@ -260,44 +363,14 @@ impl SnapshotTopic {
         paths: &[String],
         returned: &[String],
     ) -> Outcome<()> {
-        let take = async {
-            if paths.is_empty() {
-                let title = schedule::name_at(self.base.date_s());
-                return self
-                    .take_snapshot(name, title, Origin::Schedule, None, None)
-                    .await;
-            }
-
-            // One missing directory must not cost the others their snapshots.
-            let (_, fs) = self.mounts.filesystem_until_revert(name).await?;
-            let SortedPaths { fit, unfit, why } = sort_paths(&fs, name, paths).await?;
-            if let Some(why) = why.as_ref().filter(|_| fit.is_empty()) {
-                self.note_refusal(id, paths, paths, Some(why));
-                bail!("{why}");
-            }
-
-            let prepared = self.prepare_scope(name, &fit, &mut |_, _, _| {}).await?;
-            let prepared = prepared.and_then(|scope| scope.leave_out(unfit.clone()));
-            match &prepared {
-                Ok(_) => self.note_refusal(id, paths, &unfit, why.as_ref()),
-                Err(refusal) => self.note_refusal(id, paths, paths, Some(refusal)),
-            }
-            let scope = prepared?;
-            let title = || schedule::name_for(&fit, self.base.date_s(), self.base.host.random());
-            // Another schedule may have volumes whose names begin alike.
-            if self
-                .base
-                .config()
-                .snapshots_of(id)
-                .named(&title())
-                .is_some()
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-            self.take_scoped(scope, title(), Origin::Schedule, None)
+        let taken = if paths.is_empty() {
+            let title = schedule::name_at(self.base.date_s());
+            self.take_snapshot(name, title, Origin::Schedule, None, None)
                 .await
+        } else {
+            self.snapshot_fit_paths(id, name, paths).await
         };
-        let Err(why) = take.await else {
+        let Err(why) = taken else {
             return Ok(());
         };
 

@@ -4,7 +4,7 @@
 //! - No project changes between the last look at the quotas and the snapshot point.
 //! - A directory gets its first snapshot only after a search has marked its strays.
 //!
-//! Excludes: the snapshot point (`snapshots`), and the scope itself (`fs::snapshot`).
+//! Excludes: the snapshot point (`points`), and the scope itself (`fs::snapshot`).
 
 use crate::base::in_full;
 use crate::base::task_locks::begin_projects;

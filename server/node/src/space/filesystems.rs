@@ -1,14 +1,13 @@
-//! `fs set`, `fs rename`, `fs grow`, `fs delete` and `balance`.
+//! `fs set`, `fs rename`, `fs grow` and `fs delete`.
 
 use crate::base::{Answers, find_fs, in_full};
 use crate::redundancy::How;
 use crate::space::SpaceTopic;
-use cluster::config::{Applied, ClassCommand, Command, Config, DiskInfo, Level, PoolCommand};
-use cluster::{BLOCK_SIZE, DiskId, FsId, planner};
+use cluster::config::{Applied, Class, ClassCommand, Command, Config, Level, PoolCommand};
+use cluster::{BLOCK_SIZE, FsId, planner};
 use failure::{Failure, Outcome, bail};
 use reports::answer::{Answer, FsSetting};
 use reports::size::human;
-use reports::status::node_name;
 use std::sync::Arc;
 
 /// The pool rounds limits up to a multiple of this.
@@ -30,29 +29,51 @@ fn is_undone(config: &Config, fs: FsId, command: &PoolCommand) -> bool {
     }
 }
 
-/// Describes each disk whose load differs between two configurations.
-pub(crate) fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
-    let used = |config: &Config, disk: DiskId| -> u64 {
-        let here = config
-            .mirrors
-            .values()
-            .filter(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
-        here.map(|mirror| u64::from(mirror.blocks) * BLOCK_SIZE as u64)
-            .sum()
+/// What a file system does with a setting, as the rest of a sentence.
+fn describe_copies(copies: u8) -> String {
+    match copies {
+        1 => "has only one copy of every block".into(),
+        _ => format!("has {copies} copies of every block"),
+    }
+}
+
+fn describe_limit(limit_bytes: Option<u64>) -> String {
+    let Some(bytes) = limit_bytes else {
+        return "can use the whole pool".into();
     };
-    let line = |(id, disk): (&DiskId, &DiskInfo)| {
-        let now = used(before, *id);
-        let then = used(after, *id);
-        let node = node_name(before, disk.node);
-        (now != then).then(|| {
-            format!(
-                "disk {id} on {node} goes from {} to {}",
-                human(now),
-                human(then)
-            )
-        })
+    let size = human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES));
+    format!("can use up to {size} of the pool")
+}
+
+fn describe_spread(label: Option<&str>) -> String {
+    match label {
+        Some(key) => format!("keeps its copies on nodes whose labels '{key}' differ"),
+        None => "keeps its copies on different nodes".into(),
+    }
+}
+
+fn describe_data_class(class: Option<Class>) -> String {
+    match class {
+        Some(class) => format!("uses the disks of class {class}"),
+        None => "uses the disks of all classes".into(),
+    }
+}
+
+fn describe_metadata_class(class: Option<Class>) -> String {
+    match class {
+        Some(class) => format!("puts the metadata of new files on class {class}"),
+        None => "keeps its metadata among its data".into(),
+    }
+}
+
+fn describe_mappings(are_shared: bool) -> String {
+    let text = if are_shared {
+        "lets several nodes store into one mapped file; if two change the same byte, the last one \
+         wins without an error"
+    } else {
+        "lets only one node at a time store into a mapped file"
     };
-    before.disks.iter().filter_map(line).collect()
+    text.into()
 }
 
 impl SpaceTopic {
@@ -73,61 +94,31 @@ impl SpaceTopic {
         }
 
         let (command, done) = match setting {
-            FsSetting::Copies(1) => (
-                PoolCommand::SetCopies(fs, 1),
-                "has only one copy of every block".into(),
-            ),
-            FsSetting::Copies(copies) => (
-                PoolCommand::SetCopies(fs, copies),
-                format!("has {copies} copies of every block"),
-            ),
-            FsSetting::Limit(None) => (
-                PoolCommand::SetLimit(fs, None),
-                "can use the whole pool".into(),
-            ),
-            FsSetting::Limit(Some(bytes)) => {
-                let size = human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES));
-                (
-                    PoolCommand::SetLimit(fs, Some(bytes.div_ceil(BLOCK_SIZE as u64))),
-                    format!("can use up to {size} of the pool"),
-                )
+            FsSetting::Copies(copies) => {
+                (PoolCommand::SetCopies(fs, copies), describe_copies(copies))
+            }
+            FsSetting::Limit(limit) => {
+                let blocks = limit.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64));
+                (PoolCommand::SetLimit(fs, blocks), describe_limit(limit))
             }
             FsSetting::Spread(key) => {
-                let done = key
-                    .as_ref()
-                    .map_or("keeps its copies on different nodes".into(), |key| {
-                        format!("keeps its copies on nodes whose labels '{key}' differ")
-                    });
+                let done = describe_spread(key.as_deref());
                 (PoolCommand::SetSpread(fs, key), done)
             }
             FsSetting::Class(class) => {
                 self.redundancy.require_classes().await?;
-                let done = match class {
-                    Some(class) => format!("uses the disks of class {class}"),
-                    None => "uses the disks of all classes".into(),
-                };
-                (PoolCommand::Classes(ClassCommand::SetData(fs, class)), done)
+                let set = ClassCommand::SetData(fs, class);
+                (PoolCommand::Classes(set), describe_data_class(class))
             }
             FsSetting::Structures(class) => {
                 self.redundancy.require_classes().await?;
-                let done = match class {
-                    Some(class) => format!("puts the metadata of new files on class {class}"),
-                    None => "keeps its metadata among its data".into(),
-                };
-                (
-                    PoolCommand::Classes(ClassCommand::SetStructures(fs, class)),
-                    done,
-                )
+                let set = ClassCommand::SetStructures(fs, class);
+                (PoolCommand::Classes(set), describe_metadata_class(class))
             }
             FsSetting::SharedMappings(are_shared) => {
                 self.base.require(Level::GUARDS).await?;
-                let done = if are_shared {
-                    "lets several nodes store into one mapped file; if two change the same byte, \
-                     the last one wins without an error"
-                } else {
-                    "lets only one node at a time store into a mapped file"
-                };
-                (PoolCommand::ShareMappings(fs, are_shared), done.into())
+                let set = PoolCommand::ShareMappings(fs, are_shared);
+                (set, describe_mappings(are_shared))
             }
             FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
             FsSetting::Events(is_on) => {

@@ -113,7 +113,7 @@ impl SpaceTopic {
             mode: 0o755,
             now,
         };
-        FileSystem::format(&self.base.sld().disk(id), &params)
+        FileSystem::format(&self.base.sld.disk(id), &params)
             .await
             .context(|| format!("cannot create file system {name}"))?;
         self.base.propose(Command::FsFormatted { fs: id }).await?;

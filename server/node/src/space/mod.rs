@@ -2,7 +2,7 @@
 //! garbage collection.
 
 mod collector;
-pub(crate) mod filesystems;
+mod filesystems;
 mod mkfs;
 mod quotas;
 mod tenancies;
@@ -68,32 +68,18 @@ impl SpaceTopic {
     }
 
     /// Used and free space. File systems that do not answer in time are left out.
-    pub(crate) async fn space(&self, config: &Config) -> BTreeMap<String, SpaceUse> {
+    pub(crate) async fn usage_by_name(&self, config: &Config) -> BTreeMap<String, SpaceUse> {
         let mut asking = JoinSet::new();
         for (id, fs) in config.filesystems.iter().filter(|(_, fs)| fs.formatted) {
             let disk = self.base.sld.disk(*id);
             let name = fs.name.clone();
             asking.spawn(async move {
-                (
-                    name,
-                    tokio::time::timeout(PEERS_TIME_MAX, disk.usage()).await,
-                )
+                let usage = tokio::time::timeout(PEERS_TIME_MAX, disk.usage()).await;
+                Some((name, SpaceUse::of(usage.ok()?.ok()?)))
             });
         }
 
-        let known = |(name, usage)| {
-            if let Ok(Ok(usage)) = usage {
-                Some((name, SpaceUse::of(usage)))
-            } else {
-                None
-            }
-        };
-        asking
-            .join_all()
-            .await
-            .into_iter()
-            .filter_map(known)
-            .collect()
+        asking.join_all().await.into_iter().flatten().collect()
     }
 
     /// The used bytes of each file system by its id, if it answers in time. `None` outside the
@@ -104,7 +90,7 @@ impl SpaceTopic {
         }
 
         let config = self.base.config();
-        let space = self.space(&config).await;
+        let space = self.usage_by_name(&config).await;
         let mut used = BTreeMap::new();
         for (id, fs) in &config.filesystems {
             used.insert(id.0, space.get(&fs.name).map(|space| space.used_bytes));

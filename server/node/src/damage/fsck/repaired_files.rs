@@ -59,7 +59,7 @@ impl<'a> RepairedFiles<'a> {
             return;
         }
 
-        let me = self.topic.base.cluster().local();
+        let me = self.topic.base.cluster.local();
         for time_ms in self.recorded_ms {
             self.topic.losses.change(|record| record.end(me, time_ms));
         }
@@ -69,7 +69,7 @@ impl<'a> RepairedFiles<'a> {
     fn add_events(&self, lines: Vec<String>) {
         for (number, line) in lines.into_iter().enumerate() {
             if number < EVENTS_MAX {
-                self.topic.base.events().add(Kind::Task, false, line);
+                self.topic.base.events.add(Kind::Task, false, line);
             } else {
                 tracing::info!("{line}");
             }
@@ -83,7 +83,7 @@ impl<'a> RepairedFiles<'a> {
             return;
         }
 
-        let me = self.topic.base.cluster().local();
+        let me = self.topic.base.cluster.local();
         let inodes = Vec::from_iter(paths.keys().copied());
         let loss = loss_now(self.topic, Cause::Repair, self.name, &inodes);
         let time_ms = self.topic.losses.change(|record| {

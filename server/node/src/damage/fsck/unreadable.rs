@@ -194,7 +194,7 @@ impl DamageTopic {
             }
         }
 
-        let disk = Arc::new(self.base.sld().disk(id));
+        let disk = Arc::new(self.base.sld.disk(id));
         let snapshots = disk.snapshots();
         let hurt = Hurt::search(disk, &unreadable, &mut tell(answers))
             .await
@@ -220,7 +220,7 @@ impl DamageTopic {
     ) -> Outcome<Vec<String>> {
         let name = &hurt.name;
         let older = hurt.unreadable.with_older();
-        let accepted = self.base.mirror().accept_older(older.clone()).await;
+        let accepted = self.base.mirror.accept_older(older.clone()).await;
         fs.forget_newer(&accepted)
             .await
             .context(|| format!("cannot repair {name}"))?;

@@ -99,7 +99,7 @@ impl SnapshotTopic {
                     format!("{name} is promoted: programs can write, and it refuses its old source")
                 }
             };
-            self.base.events().add(Kind::Task, false, text);
+            self.base.events.add(Kind::Task, false, text);
         }
 
         Ok(())
