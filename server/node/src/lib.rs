@@ -2,8 +2,8 @@
 //! no socket, file, thread or FUSE.
 //!
 //! The daemon and the simulator start the same [`Node`], each from its own [`Parts`]. Each *topic*
-//! is a struct that owns its state, its tasks and its commands, and hands its facts for `status` over
-//! as one value. Its fields are private. A module imports only from the rows below its own.
+//! is a struct that owns its state, its tasks and its commands, and hands its facts for `status`
+//! over as one value. Its fields are private. A module imports only from the rows below its own.
 //!
 //! | modules | job |
 //! |---|---|

@@ -113,8 +113,8 @@ impl NodeBase {
         self.date().seconds
     }
 
-    /// The date for the history, the charts and the alerts. It differs from [`NodeBase::date_s`] only
-    /// while the clocks have no majority. The caller must not hold [`NodeBase::history`].
+    /// The date for the history, the charts and the alerts. It differs from [`NodeBase::date_s`]
+    /// only while the clocks have no majority. The caller must not hold [`NodeBase::history`].
     pub fn record_date_s(&self) -> u64 {
         let date = self.date();
         if date.support != Support::Disputed {
@@ -176,7 +176,7 @@ impl NodeBase {
         keys.iter().map(|key| timers.seconds(kind, *key)).collect()
     }
 
-    pub(crate) fn own_clock_s(&self) -> u64 {
+    pub(super) fn own_clock_s(&self) -> u64 {
         Duration::from_nanos(self.wall_clock()).as_secs()
     }
 
@@ -241,7 +241,7 @@ impl NodeBase {
     }
 
     /// Advances the timers and compares the clocks, until the node stops.
-    pub(crate) async fn keep_time(self: Arc<Self>) {
+    pub(super) async fn keep_time(self: Arc<Self>) {
         let mut last = Instant::now();
         loop {
             sleep(TICK).await;
@@ -281,7 +281,7 @@ impl NodeBase {
     }
 
     /// Catches up with the timers of the others and saves them, until the node stops.
-    pub(crate) async fn share_timers(self: Arc<Self>) {
+    pub(super) async fn share_timers(self: Arc<Self>) {
         let mut saved = Instant::now();
         let mut save_every = CATCH_UP_EVERY;
         loop {

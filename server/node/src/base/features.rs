@@ -3,7 +3,7 @@
 //! Invariant: a node that is down holds the level back. It may return with the last release, and
 //! may have the only current copy of some data.
 //!
-//! Excludes: the rise of an older cluster to [`Level::FLOOR`] (`upgrade`).
+//! Excludes: the rise of an older cluster to [`Level::FLOOR`] (`members::upgrade`).
 
 use crate::base::NodeBase;
 use crate::base::questions::ProgramLevel;
@@ -42,14 +42,15 @@ impl NodeBase {
         }
     }
 
-    pub(crate) async fn raise_level_soon(self: Arc<Self>) {
+    pub(super) async fn raise_level_soon(self: Arc<Self>) {
         let mut views = self.cluster().view();
         // A busy node may miss a question, and the configuration may then stay the same for months.
-        while self.require(Level::OWN).await.is_err()
-            && !matches!(
-                tokio::time::timeout(ASK_AGAIN, views.changed()).await,
-                Ok(Err(_))
-            )
-        {}
+        while self.require(Level::OWN).await.is_err() {
+            let changed = tokio::time::timeout(ASK_AGAIN, views.changed()).await;
+            let has_stopped = matches!(changed, Ok(Err(_)));
+            if has_stopped {
+                return;
+            }
+        }
     }
 }

@@ -4,8 +4,8 @@
 //! Invariant: every task that a topic starts ends when the node shuts down.
 
 pub(crate) mod clocks;
-pub(crate) mod daemon_questions;
-pub(crate) mod features;
+mod daemon_questions;
+mod features;
 pub(crate) mod history;
 pub(crate) mod host;
 pub(crate) mod jobs;
@@ -37,6 +37,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+
+/// The delay between attempts to change the configuration while there is no majority.
+pub(crate) const RETRY: Duration = Duration::from_secs(1);
+
+/// How long this node waits to learn of something that another node has just created.
+pub(crate) const NEWS_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// How long a command waits until this node is a member.
+const MEMBER_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Finds a node by its name, or else by its number: `4` or `n4`.
 pub fn find_node<'a>(config: &'a Config, text: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
@@ -109,13 +118,6 @@ pub(crate) struct Layers {
     pub notices: Arc<sld::Notices>,
 }
 
-/// The delay between attempts to change the configuration while there is no majority.
-pub(crate) const RETRY: Duration = Duration::from_secs(1);
-/// How long this node waits to learn of something that another node has just created.
-pub(crate) const NEWS_TIME_MAX: Duration = Duration::from_secs(3);
-/// How long a command waits until this node is a member.
-const MEMBER_TIME_MAX: Duration = Duration::from_secs(20);
-
 impl NodeBase {
     pub(crate) fn new(
         layers: Layers,
@@ -161,6 +163,11 @@ impl NodeBase {
     /// Schedules and expiries use [`NodeBase::date_s`] instead.
     pub fn wall_clock(&self) -> u64 {
         self.host.wall_ns()
+    }
+
+    /// The same clock in milliseconds.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.host.wall_ns() / 1_000_000
     }
 
     /// This node's handle for membership and messaging.

@@ -48,10 +48,12 @@ impl Notice {
                 Some(Notice::Events(fs, EventPeriod(period)))
             }
             ObjectId::Task(number, id) => {
-                let who = [Who::Project, Who::User, Who::Group]
-                    .get((number >> FS_BITS).checked_sub(ACCOUNTS)? as usize)?(
-                    id
-                );
+                let who = match (number >> FS_BITS).checked_sub(ACCOUNTS)? {
+                    0 => Who::Project(id),
+                    1 => Who::User(id),
+                    2 => Who::Group(id),
+                    _ => return None,
+                };
                 Some(Notice::RecallOne(FsId(number % (1 << FS_BITS)), who))
             }
             _ => None,

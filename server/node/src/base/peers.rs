@@ -139,11 +139,11 @@ impl Peers {
         peers
     }
 
-    pub(crate) fn answer_for_services(&self, answer: ServicesAnswerer) {
+    pub(super) fn answer_for_services(&self, answer: ServicesAnswerer) {
         let _ = self.services.set(Limited::new(answer, ANSWERING_MAX));
     }
 
-    pub(crate) fn answer_for_targets(&self, answer: ServicesAnswerer) {
+    pub(super) fn answer_for_targets(&self, answer: ServicesAnswerer) {
         let _ = self.targets.set(Limited::new(answer, ANSWERING_MAX));
     }
 
@@ -155,7 +155,7 @@ impl Peers {
         let _ = self.users.set(Limited::new(answer, ANSWERING_MAX));
     }
 
-    pub(crate) fn answer_for_alerts(&self, answer: ServicesAnswerer) {
+    pub(super) fn answer_for_alerts(&self, answer: ServicesAnswerer) {
         let _ = self.alerts.set(Limited::new(answer, ALERT_ANSWERS_MAX));
     }
 

@@ -8,7 +8,21 @@ use sld::{Mode, ObjectId, Purpose, TokenSet};
 use std::time::Duration;
 use tokio::time::timeout;
 
-pub(crate) async fn mark(fs: &FileSystem, purpose: Purpose, progress: Progress<'_>) -> Outcome<()> {
+/// The collector's number among the tasks of a file system.
+pub(crate) const TASK: u32 = 1;
+
+/// How long the collector waits for its token, which another node may hold.
+const LOCK_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The interval between two signs of life during a wait.
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Gives the files below each new or removed quota their project.
+pub(crate) async fn mark_projects(
+    fs: &FileSystem,
+    purpose: Purpose,
+    progress: Progress<'_>,
+) -> Outcome<()> {
     let what = || "cannot mark the files of a quota".to_owned();
     // Upkeep would wait for an absent node, even to find that it has no work.
     if fs.has_unmarked().await.context(what)? {
@@ -27,25 +41,15 @@ pub(crate) async fn begin_projects(
     progress: Progress<'_>,
 ) -> Outcome<TokenSet> {
     let task_lock = Task::Projects.task_lock(id, fs, progress).await?;
-    mark(fs, Purpose::Upkeep, progress)
-        .await
-        .map(|()| task_lock)
+    mark_projects(fs, Purpose::Upkeep, progress).await?;
+    Ok(task_lock)
 }
-
-/// The collector's number among the tasks of a file system.
-pub(crate) const TASK: u32 = 1;
-
-/// How long a run waits for its token, which another node may hold.
-const LOCK_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) fn busy(name: &str) -> Failure {
     Failure::new(format!(
         "garbage collection is already running on {name}; see 'pulsar gc status'"
     ))
 }
-
-/// The interval between two signs of life during a wait.
-pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The tasks of a file system that one node runs at a time. The collector is number 1, and `sld`
 /// has number 4 for early data.

@@ -9,16 +9,18 @@ use std::fmt;
 use std::time::Duration;
 use tokio::time::sleep;
 
-pub(crate) async fn until(holds: impl Fn() -> bool) {
-    while !holds() {
-        sleep(POLL).await;
-    }
-}
-
 /// How often a waiting command checks why it waits. One that ends sooner needs no explanation.
 const EXPLANATION_INTERVAL: Duration = Duration::from_secs(2);
-/// How often that wait looks for their return.
-const POLL: Duration = Duration::from_millis(50);
+
+/// The interval between two looks at the condition for which a command waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns once a condition holds.
+pub(crate) async fn until(holds: impl Fn() -> bool) {
+    while !holds() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
 
 /// A cause that holds commands up.
 #[derive(Debug)]
@@ -66,11 +68,7 @@ impl NodeBase {
     /// Waits for the nodes that may return with unwritten changes. They keep these only if each
     /// other node remembers what it has used meanwhile, and a new daemon does not.
     pub async fn wait_for_absent(&self, answers: &Answers) {
-        let returned = async {
-            while self.sld.expects_return() && !answers.is_closed() {
-                tokio::time::sleep(POLL).await;
-            }
-        };
+        let returned = until(|| !self.sld.expects_return() || answers.is_closed());
         let is_absence = |wait: &Wait| matches!(wait, Wait::Absent { .. });
         let waiting = self.explaining(answers, is_absence, returned);
         let _ = tokio::time::timeout(ABSENCE_TIME_MAX, waiting).await;
@@ -102,11 +100,8 @@ impl NodeBase {
             loop {
                 tokio::time::sleep(EXPLANATION_INTERVAL).await;
                 if let Some(wait) = self.wait().filter(concerns) {
-                    let _ = answers
-                        .send(Answer::Note {
-                            text: wait.to_string(),
-                        })
-                        .await;
+                    let text = wait.to_string();
+                    let _ = answers.send(Answer::Note { text }).await;
                     return std::future::pending().await;
                 }
             }

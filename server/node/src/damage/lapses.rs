@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 impl DamageTopic {
     /// Narrows lapses until the node stops.
-    pub(crate) async fn narrow_lapses(self: Arc<Self>) {
+    pub(super) async fn narrow_lapses(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;
             let view = self.base.cluster.view().borrow().clone();

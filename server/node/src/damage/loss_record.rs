@@ -45,14 +45,32 @@ pub(crate) struct LossRecord {
     /// lock.
     remove_notes: Arc<tokio::sync::Mutex<Option<BoxFuture<'static, ()>>>>,
     blocklist: OnceLock<Weak<dyn Blocklist>>,
-    /// The file systems and inodes of recorded losses that mounts are about to report again.
-    pub(crate) inherited: Mutex<Vec<(LostInodes, reports::losses::Cause)>>,
-    /// How the previous daemon has ended, and the incarnation that has taken over its mounts.
-    pub(crate) succession: Mutex<Option<(reports::losses::Cause, cluster::Incarnation)>>,
+    /// The recorded losses that mounts are about to report again.
+    pub(super) inherited: Mutex<Vec<InheritedLoss>>,
+    pub(super) succession: Mutex<Option<Succession>>,
 }
 
-/// The name of a file system, and inodes in it.
-type LostInodes = (String, BTreeSet<u64>);
+/// The unsaved inodes that an earlier daemon has left to a mount.
+#[derive(Clone)]
+pub(super) struct InheritedLoss {
+    pub fs: String,
+    pub inodes: BTreeSet<u64>,
+    pub cause: Cause,
+}
+
+impl InheritedLoss {
+    pub(super) fn is_of(&self, fs: &str, inodes: &BTreeSet<u64>) -> bool {
+        self.fs == fs && self.inodes == *inodes
+    }
+}
+
+/// The takeover of the previous daemon's mounts.
+#[derive(Clone, Copy)]
+pub(super) struct Succession {
+    /// How that daemon has ended.
+    pub cause: Cause,
+    pub successor: cluster::Incarnation,
+}
 
 impl LossRecord {
     pub(crate) fn marks(&self) -> Marks {
@@ -60,17 +78,17 @@ impl LossRecord {
     }
 
     /// Whether this node has an unacknowledged loss that is more than a lack of proof.
-    pub(crate) fn has_proved_loss(&self) -> bool {
+    pub(super) fn has_proved_loss(&self) -> bool {
         self.record.lock().own().any(|loss| !loss.is_unproved)
     }
 
     /// See [`Record::just_listed`].
-    pub(crate) fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
+    pub(super) fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
         self.record.lock().just_listed(fs, now_ms)
     }
 
     /// See [`Record::lost_stores`].
-    pub(crate) fn lost_stores(&self, fs: FsId, inode: u64) -> Vec<Loss> {
+    pub(super) fn lost_stores(&self, fs: FsId, inode: u64) -> Vec<Loss> {
         self.record.lock().lost_stores(fs, inode).cloned().collect()
     }
 
@@ -81,7 +99,7 @@ impl LossRecord {
     }
 
     /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
-    pub(crate) fn unblock_programs(&self) {
+    pub(super) fn unblock_programs(&self) {
         let is_clear = self
             .me
             .get()
@@ -127,6 +145,15 @@ impl LossRecord {
     }
 }
 
+/// Reads the record of the last daemon. A node that has never written one has no losses.
+fn read_record(host: &dyn Host) -> io::Result<Record> {
+    match host.read(RECORD_FILE) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Record::default()),
+        Err(error) => Err(error),
+    }
+}
+
 impl DamageTopic {
     /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
     pub fn unblock_programs(&self) {
@@ -151,27 +178,16 @@ impl DamageTopic {
             .into_iter()
             .map(|(key, loss)| (Some(key), loss))
             .collect();
-        let mut record = match self
-            .base
-            .host
-            .read(RECORD_FILE)
-            .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-        {
-            Ok(record) => record,
-            Err(error) if error.kind() == ErrorKind::NotFound => Record::default(),
-            Err(error) => {
-                tracing::warn!("cannot read {RECORD_FILE} in the state directory: {error}");
-                found.push((
-                    None,
-                    Loss {
-                        time_ms: self.base.host.wall_ns() / 1_000_000,
-                        cause: Cause::Unknown,
-                        ..Loss::default()
-                    },
-                ));
-                Record::default()
-            }
-        };
+        let mut record = read_record(&*self.base.host).unwrap_or_else(|error| {
+            tracing::warn!("cannot read {RECORD_FILE} in the state directory: {error}");
+            let unknown = Loss {
+                time_ms: self.base.wall_ms(),
+                cause: Cause::Unknown,
+                ..Loss::default()
+            };
+            found.push((None, unknown));
+            Record::default()
+        });
 
         let _ = self.losses.me.set(self.base.cluster.local());
         self.losses.change(|heard| {
@@ -191,16 +207,22 @@ impl DamageTopic {
             let _ = self.losses.save().await;
         }
 
-        let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
+        self.follow_recorded_files();
+        self.base.spawn(self.clone().write_losses());
+        self.base.spawn(self.clone().spread_losses());
+    }
+
+    /// Searches for the paths that the record lacks, and watches the files with lost stores.
+    fn follow_recorded_files(self: &Arc<Self>) {
+        let unnamed = Vec::from_iter(self.losses.record.lock().unnamed().cloned());
         for loss in unnamed {
             self.base.spawn(find_paths(self.clone(), loss));
         }
+
         let own = Vec::from_iter(self.losses.record.lock().own().cloned());
         for loss in own.into_iter().filter(|loss| loss.cause.is_of_stores()) {
             self.base.spawn(end_with_file(self.clone(), loss));
         }
-        self.base.spawn(self.clone().write_losses());
-        self.base.spawn(self.clone().spread_losses());
     }
 
     /// Saves the record before the daemon exits. If that fails, it returns this node's losses,
@@ -223,7 +245,7 @@ impl DamageTopic {
     }
 
     /// Acknowledges all reverted mirrors. Returns whether there were any.
-    pub(crate) async fn acknowledge_reverts(&self) -> Outcome<bool> {
+    async fn acknowledge_reverts(&self) -> Outcome<bool> {
         let config = self.base.config();
         let has_any = config
             .filesystems
@@ -318,8 +340,8 @@ impl DamageTopic {
             .filter(|(_, facts)| facts.damage.loss_marks != marks)
             .map(|(node, _)| *node)
             .collect();
-        self.base.ask::<Heard>(&behind, marks).await.len() == behind.len()
-            && answers.len() == up.len()
+        let heard = self.base.ask::<Heard>(&behind, marks).await;
+        heard.len() == behind.len() && answers.len() == up.len()
     }
 
     /// This node's losses. The last one of each file system lists the blocked programs.
@@ -336,11 +358,10 @@ impl DamageTopic {
                 !loss.is_of_mirrors() && !loss.cause.is_of_stores() && loss.cause != Cause::Repair
             };
             for loss in losses.iter_mut().rev().filter(|loss| blocks(loss)) {
-                loss.blocked = loss
-                    .fs
-                    .as_ref()
-                    .filter(|fs| listed.insert((*fs).clone()))
-                    .map_or(Vec::new(), |fs| blocklist.blocked(fs));
+                loss.blocked = match &loss.fs {
+                    Some(fs) if listed.insert(fs.clone()) => blocklist.blocked(fs),
+                    _ => Vec::new(),
+                };
             }
         }
 
@@ -348,7 +369,7 @@ impl DamageTopic {
     }
 
     /// The programs that this node's mounts refuse, for the status.
-    pub(crate) fn local_blocked(&self) -> Vec<BlockedStatus> {
+    pub(super) fn local_blocked(&self) -> Vec<BlockedStatus> {
         let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) else {
             return Vec::new();
         };
@@ -398,11 +419,10 @@ impl DamageTopic {
             }
 
             // A node that has lost its record knows only its mark, from the others.
-            report.items.extend(
-                listed
-                    .filter(|losses| !losses.is_empty())
-                    .unwrap_or_else(|| vec![last.clone()]),
-            );
+            match listed {
+                Some(losses) if !losses.is_empty() => report.items.extend(losses),
+                _ => report.items.push(last.clone()),
+            }
         }
 
         // The records have the keys of the inodes, which outlast a switch of the numbers.

@@ -27,7 +27,7 @@ const CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl DamageTopic {
     /// Records this node's findings until the node stops.
-    pub(crate) async fn record_lost_blocks(self: Arc<Self>) {
+    pub(super) async fn record_lost_blocks(self: Arc<Self>) {
         let news = self.base.mirror.lost_news();
         let mut announced = LostBlocks::default();
         loop {
@@ -96,7 +96,7 @@ impl DamageTopic {
 
     /// Acknowledges the blocks that are lost now. Returns the text for the administrator, if there
     /// were any.
-    pub(crate) async fn acknowledge_lost_blocks(&self) -> Outcome<Option<&'static str>> {
+    pub(super) async fn acknowledge_lost_blocks(&self) -> Outcome<Option<&'static str>> {
         let mut changes = Vec::new();
         let all = self.all_lost_blocks().await;
         let config = self.base.config();

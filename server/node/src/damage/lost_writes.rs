@@ -5,7 +5,7 @@
 //! bounded: only some of many files are named, but all are counted.
 
 use crate::damage::DamageTopic;
-use crate::damage::loss_record::LossRecord;
+use crate::damage::loss_record::{InheritedLoss, LossRecord, Succession};
 use cluster::{FsId, Layer};
 use fs::{FileSystem, FsError, Ino};
 use reports::events::Kind;
@@ -29,18 +29,15 @@ const POLLS_PER_PATH: u64 = 5;
 /// Records a loss that a mount reports, and returns at once. The names of the files follow as they
 /// are found.
 pub fn tell(topic: &Arc<DamageTopic>, fs: &str, files: &[Ino]) {
-    let reported = (fs.to_owned(), files.iter().map(|ino| ino.0).collect());
-    let is_inherited = topic
-        .losses
-        .inherited
-        .lock()
-        .iter()
-        .any(|(loss, _)| *loss == reported);
+    let inodes = BTreeSet::from_iter(files.iter().map(|ino| ino.0));
+    let inherited = topic.losses.inherited.lock();
+    let is_inherited = inherited.iter().any(|loss| loss.is_of(fs, &inodes));
+    drop(inherited);
     if files.is_empty() || is_inherited {
         return;
     }
 
-    let now_ms = topic.base.host.wall_ns() / 1_000_000;
+    let now_ms = topic.base.wall_ms();
     let listed = topic.losses.just_listed(fs, now_ms);
     let mut files = files.to_vec();
     files.retain(|ino| !listed.contains(&ino.0));
@@ -56,8 +53,8 @@ pub fn tell_locks(topic: &Arc<DamageTopic>, fs: &str, locks: Vec<(Ino, LockHolde
     }
 
     let inherited = topic.losses.inherited.lock();
-    let found = inherited.iter().find(|((name, _), _)| name == fs);
-    let earlier = found.map(|(_, cause)| *cause);
+    let found = inherited.iter().find(|loss| loss.fs == fs);
+    let earlier = found.map(|loss| loss.cause);
     drop(inherited);
     let cause = earlier.unwrap_or_else(|| cause_of_lost_locks(topic, fs));
 
@@ -72,7 +69,7 @@ pub fn tell_locks(topic: &Arc<DamageTopic>, fs: &str, locks: Vec<(Ino, LockHolde
         .map(|(ino, holder)| (ino.0, holder))
         .collect();
 
-    let now_ms = topic.base.host.wall_ns() / 1_000_000;
+    let now_ms = topic.base.wall_ms();
     let mut loss = Loss::of_locks(now_ms, cause, fs, locks);
     loss.is_unproved = is_unproved;
     record(topic, loss);
@@ -98,7 +95,7 @@ pub fn tell_stores(
         generation,
         ..LostFile::default()
     };
-    let now_ms = topic.base.host.wall_ns() / 1_000_000;
+    let now_ms = topic.base.wall_ms();
     let name = name_of(topic, fs).unwrap_or_default();
     let loss = Loss {
         fs_id: Some(fs),
@@ -134,7 +131,7 @@ fn end_stores(topic: &DamageTopic, time_ms: u64) {
 
 /// Ends a loss of stores once its file is gone, and keeps its path current until then. Any node can
 /// remove or rename the file, so this polls.
-pub(crate) async fn end_with_file(topic: Arc<DamageTopic>, loss: Loss) {
+pub(super) async fn end_with_file(topic: Arc<DamageTopic>, loss: Loss) {
     let Some((fs, file)) = loss.fs_id.zip(loss.files.first()) else {
         return;
     };
@@ -247,7 +244,9 @@ fn cause_of_lost_locks(topic: &DamageTopic, fs: &str) -> Cause {
     let cause = present_cause(topic, fs);
     let succession = *topic.losses.succession.lock();
     match succession {
-        Some((earlier, life)) if cause == Cause::CutOff && life == own_life(topic) => earlier,
+        Some(takeover) if cause == Cause::CutOff && takeover.successor == own_life(topic) => {
+            takeover.cause
+        }
         _ => cause,
     }
 }
@@ -262,28 +261,30 @@ pub(crate) fn loss_now(topic: &DamageTopic, cause: Cause, fs: &str, files: &[Ino
         inode: ino.0,
         ..LostFile::default()
     });
-    Loss::of(
-        topic.base.host.wall_ns() / 1_000_000,
-        cause,
-        fs,
-        files.collect(),
-    )
+    Loss::of(topic.base.wall_ms(), cause, fs, files.collect())
 }
 
 /// A loss of an earlier daemon. The record has had it since this daemon started, and ignores the
 /// report of the continuing mount.
 pub struct Inherited<'a> {
     record: &'a LossRecord,
-    loss: (String, BTreeSet<u64>),
+    loss: InheritedLoss,
 }
 
 impl<'a> Inherited<'a> {
     /// Hold this while the mount takes over these unsaved inodes. The locks that it reports as lost
     /// meanwhile get this cause.
     pub fn new(topic: &'a DamageTopic, fs: &str, inodes: BTreeSet<u64>, cause: Cause) -> Self {
-        let loss = (fs.to_owned(), inodes);
-        topic.losses.inherited.lock().push((loss.clone(), cause));
-        *topic.losses.succession.lock() = Some((cause, own_life(topic)));
+        let loss = InheritedLoss {
+            fs: fs.to_owned(),
+            inodes,
+            cause,
+        };
+        topic.losses.inherited.lock().push(loss.clone());
+        *topic.losses.succession.lock() = Some(Succession {
+            cause,
+            successor: own_life(topic),
+        });
         Inherited {
             record: &topic.losses,
             loss,
@@ -294,7 +295,8 @@ impl<'a> Inherited<'a> {
 impl Drop for Inherited<'_> {
     fn drop(&mut self) {
         let mut inherited = self.record.inherited.lock();
-        if let Some(at) = inherited.iter().position(|(loss, _)| *loss == self.loss) {
+        let is_own = |loss: &InheritedLoss| loss.is_of(&self.loss.fs, &self.loss.inodes);
+        if let Some(at) = inherited.iter().position(is_own) {
             inherited.remove(at);
         }
         drop(inherited);
@@ -304,7 +306,7 @@ impl Drop for Inherited<'_> {
 }
 
 /// Names the files of a loss once the cluster has admitted this node.
-pub(crate) async fn find_paths(topic: Arc<DamageTopic>, loss: Loss) {
+pub(super) async fn find_paths(topic: Arc<DamageTopic>, loss: Loss) {
     let is_recovered = topic
         .base
         .cluster
@@ -360,11 +362,8 @@ pub(crate) async fn name_files(
         paths.push(path.as_deref().map(show_path));
     }
 
-    if let Some(more) = loss
-        .file_count
-        .and_then(|count| count.checked_sub(NAMED_MAX))
-        .filter(|more| *more > 0)
-    {
+    let more = loss.file_count.unwrap_or(0).saturating_sub(NAMED_MAX);
+    if more > 0 {
         let what = if loss.of_locks { "locks" } else { "data" };
         topic.base.events.add(
             Kind::Lost,

@@ -19,8 +19,16 @@ const BURST: Duration = Duration::from_secs(1);
 /// One burst of damage reports.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Burst {
-    /// For each disk: how many blocks were repaired there, and the first of them.
-    repaired: VecMap<DiskId, (u64, BlockNo, String)>,
+    repaired: VecMap<DiskId, Repairs>,
+}
+
+/// The blocks that were repaired on one disk.
+#[derive(Debug, PartialEq, Eq)]
+struct Repairs {
+    count: u64,
+    first: BlockNo,
+    /// The damage of the first one.
+    what: String,
 }
 
 impl Burst {
@@ -28,7 +36,12 @@ impl Burst {
     fn add(&mut self, report: MirrorEvent) -> Option<MirrorEvent> {
         match report {
             MirrorEvent::Repaired { block, disk, what } => {
-                self.repaired.entry(disk).or_insert((0, block, what)).0 += 1
+                let none_yet = Repairs {
+                    count: 0,
+                    first: block,
+                    what,
+                };
+                self.repaired.entry(disk).or_insert(none_yet).count += 1;
             }
             other => return Some(other),
         }
@@ -40,7 +53,12 @@ impl Burst {
     }
 
     fn repairs(&self) -> Vec<News> {
-        let say = |(disk, (count, block, what)): (&DiskId, &(u64, BlockNo, String))| {
+        let say = |(disk, repairs): (&DiskId, &Repairs)| {
+            let Repairs {
+                count,
+                first: block,
+                what,
+            } = repairs;
             let text = match count {
                 1 => format!(
                     "block {block} on disk {disk} was damaged ({what}); repaired from another copy"
@@ -75,11 +93,9 @@ pub(crate) async fn follow(topic: Weak<DamageTopic>, mut reports: Receiver<Mirro
                     topic.recheck_own_copies();
                 }
                 let resync = resyncs.add(&report, &topic.base.config(), topic.base.cluster.now());
-                if let Some((kind, bad, text)) = burst
-                    .add(report)
-                    .and_then(|report| tell(&report, &topic.base.config()))
-                    .or(resync)
-                {
+                let other = burst.add(report);
+                let news = other.and_then(|report| tell(&report, &topic.base.config()));
+                if let Some((kind, bad, text)) = news.or(resync) {
                     topic.base.events.add(kind, bad, text);
                 }
             }

@@ -1,8 +1,8 @@
 //! Finds, records and repairs what has gone wrong with the data.
 //!
-//! - `lost_writes` names the unwritten changes and the locks that this node has lost, `unwritten` finds
-//!   them at a stop, and `loss_record` keeps them until `pulsar losses` acknowledges them.
-//! - `lost_blocks` lists the blocks that no copy has intact, and `mirror_events` reports the others.
+//! - `lost_writes` names the unwritten changes and the locks that this node has lost, `unwritten`
+//!   finds them at a stop, and `loss_record` keeps them until `pulsar losses` acknowledges them.
+//! - `lost_blocks` lists the blocks that no copy has intact, and `mirror_events` reports the rest.
 //! - `fsck` is the check and the repair on command.
 //! - `reverts` and `lapses` repair a file system that has gone back to older copies.
 
@@ -11,7 +11,7 @@ mod lapses;
 mod loss_record;
 mod lost_blocks;
 pub mod lost_writes;
-pub(crate) mod mirror_events;
+mod mirror_events;
 mod reverts;
 mod unwritten;
 

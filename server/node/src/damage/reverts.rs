@@ -50,77 +50,119 @@ fn may_dangle(found: &Report) -> bool {
             Problem::CutOff | Problem::SubdirsTooFew | Problem::TornSplit
         )
     };
-    found
-        .issues
-        .iter()
-        .filter(|issue| issue.is_damage() && is_harmless(&issue.problem))
-        .count() as u64
-        != found.damage - found.lost_tags
+    let damage = found.issues.iter().filter(|issue| issue.is_damage());
+    let harmless = damage.filter(|issue| is_harmless(&issue.problem)).count();
+    harmless as u64 != found.damage - found.lost_tags
+}
+
+/// The pause after a repair has failed.
+struct Pause {
+    length: Duration,
+    end: Instant,
+}
+
+impl Pause {
+    /// Begins a pause that is twice as long as the last one.
+    fn after(last: Option<&Pause>) -> Pause {
+        let length = last.map_or(PAUSE_MIN, |last| PAUSE_MAX.min(last.length * 2));
+        Pause {
+            length,
+            end: Instant::now() + length,
+        }
+    }
+
+    fn lasts(&self) -> bool {
+        Instant::now() < self.end
+    }
+}
+
+/// What the failed repairs of each file system leave for the next attempt.
+#[derive(Default)]
+struct FailedRepairs {
+    pauses: VecMap<FsId, Pause>,
+    /// The inodes that they have added to the losses.
+    listed: VecMap<FsId, BTreeSet<Ino>>,
+}
+
+/// Whether a repair has failed before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    Repeated,
 }
 
 impl DamageTopic {
     /// Repairs reverted file systems until the node stops.
-    pub(crate) async fn repair_reverted(self: Arc<Self>) {
-        let mut pauses = VecMap::<FsId, (Duration, Instant)>::new();
-        let mut listed = VecMap::<FsId, BTreeSet<Ino>>::new();
-        let mut known = Lives::new();
+    pub(super) async fn repair_reverted(self: Arc<Self>) {
+        let mut failed = FailedRepairs::default();
+        let mut lives = Lives::new();
         let mut recorded = Epoch(0);
+
         loop {
             sleep(POLL_INTERVAL).await;
             let view = self.base.cluster.view().borrow().clone();
             let config = &view.config;
-            let before = std::mem::replace(&mut known, lives_of(&view.config));
-            pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
-            listed.retain(|fs, _| pauses.contains_key(fs));
+            let needs_repair = |fs: &FsId| !config.suspects(*fs).is_empty();
+
+            // After a node has come or gone, each repair begins with a first attempt again.
+            let earlier_lives = std::mem::replace(&mut lives, lives_of(config));
+            failed
+                .pauses
+                .retain(|fs, _| earlier_lives == lives && needs_repair(fs));
+            failed.listed.retain(|fs, _| failed.pauses.contains_key(fs));
             self.repair_errors
                 .lock()
-                .retain(|fs, _| pauses.contains_key(fs));
-            if !(view.member
-                && view.recovered == Layer::Fs
-                && config.up().first() == Some(&view.me))
-            {
+                .retain(|fs, _| failed.pauses.contains_key(fs));
+
+            let is_first = config.up().first() == Some(&view.me);
+            if !view.member || view.recovered != Layer::Fs || !is_first {
                 continue;
             }
-
             self.record_rollbacks(config, recorded);
             recorded = config.epoch;
 
-            for (id, info) in config
-                .filesystems
-                .iter()
-                .filter(|(id, _)| !config.suspects(**id).is_empty())
-            {
-                if !awaited(config, *id).is_empty()
-                    || pauses.get(id).is_some_and(|(_, end)| Instant::now() < *end)
-                {
-                    continue;
-                }
-
-                let is_repeated = pauses.contains_key(id);
-                let listed = listed.entry(*id).or_default();
-                let repair = self.repair_once(config, *id, &info.name, is_repeated, listed);
-                if let Err(failure) = repair.await {
-                    // A further revert has ended the repair, so the next one is a first attempt.
-                    if self.base.config().last_revert(*id).abandons(config.epoch) {
-                        pauses.remove(id);
-                        continue;
-                    }
-                    if is_repeated {
-                        self.repair_errors.lock().insert(*id, failure.to_string());
-                    }
-
-                    let pause = pauses
-                        .get(id)
-                        .map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(*last * 2));
-                    pauses.insert(*id, (pause, Instant::now() + pause));
-                    let text = format!(
-                        "{failure}; the next attempt follows in {}",
-                        humantime::format_duration(pause)
-                    );
-                    self.base.events.add(Kind::Task, true, text);
+            for (id, info) in &config.filesystems {
+                let is_paused = failed.pauses.get(id).is_some_and(Pause::lasts);
+                if needs_repair(id) && awaited(config, *id).is_empty() && !is_paused {
+                    self.repair_or_pause(config, *id, &info.name, &mut failed)
+                        .await;
                 }
             }
         }
+    }
+
+    /// Makes one attempt. If that fails, it reports the reason and sets the time of the next one.
+    async fn repair_or_pause(
+        self: &Arc<Self>,
+        config: &Config,
+        id: FsId,
+        name: &str,
+        failed: &mut FailedRepairs,
+    ) {
+        let attempt = if failed.pauses.contains_key(&id) {
+            Attempt::Repeated
+        } else {
+            Attempt::First
+        };
+        let listed = failed.listed.entry(id).or_default();
+        let Err(failure) = self.repair_once(config, id, name, attempt, listed).await else {
+            return;
+        };
+
+        // A further revert has ended the repair, so the next one is a first attempt.
+        if self.base.config().last_revert(id).abandons(config.epoch) {
+            failed.pauses.remove(&id);
+            return;
+        }
+        if attempt == Attempt::Repeated {
+            self.repair_errors.lock().insert(id, failure.to_string());
+        }
+
+        let pause = Pause::after(failed.pauses.get(&id));
+        let length = humantime::format_duration(pause.length);
+        failed.pauses.insert(id, pause);
+        let text = format!("{failure}; the next attempt follows in {length}");
+        self.base.events.add(Kind::Task, true, text);
     }
 
     /// Gives each file system a loss that a rollback has reverted after this epoch. No command has
@@ -142,16 +184,12 @@ impl DamageTopic {
         config: &Config,
         id: FsId,
         name: &str,
-        is_repeated: bool,
+        attempt: Attempt,
         listed: &mut BTreeSet<Ino>,
     ) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
-        let fs = self
-            .mounts
-            .filesystem_until_revert(name)
-            .await?
-            .1
-            .for_purpose(sld::Purpose::Repair);
+        let (_, fs) = self.mounts.filesystem_until_revert(name).await?;
+        let fs = fs.for_purpose(sld::Purpose::Repair);
         let _lock = lock_collector(&fs, id, name).await?;
         if self.base.config().suspects(id).is_empty() {
             return Ok(());
@@ -208,7 +246,7 @@ impl DamageTopic {
             let text = format!(
                 "the automatic repair of {name} has left damage, which 'pulsar fsck {name}' lists"
             );
-            if !is_repeated {
+            if attempt == Attempt::First {
                 return Err(Failure::new(text));
             }
             self.base.events.add(Kind::Lost, true, text);
@@ -270,7 +308,7 @@ impl DamageTopic {
     }
 
     /// Opens the suspect mirrors of a file system, after a repair that began in this epoch.
-    pub(crate) async fn confirm_repair(
+    pub(super) async fn confirm_repair(
         &self,
         id: FsId,
         fs: &FileSystem,

@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a node that stops searches for the paths of lost files. It can read only cached data
 /// then.
-const LAST_WORDS: Duration = Duration::from_millis(200);
+const PATH_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// If the daemon has been unable to flush for this long, it exits without flushing.
 const STUCK: Duration = Duration::from_secs(2);
@@ -29,26 +29,47 @@ const SLOW_GROUP_TIME: Duration = Duration::from_secs(120);
 /// The data that programs have written to the open file systems of this node. Used during shutdown.
 pub struct Written {
     cluster: Arc<dyn Cluster>,
-    /// The open file systems, with their names and disks.
-    filesystems: Vec<(String, Arc<FileSystem>, PulsarDisk)>,
+    filesystems: Vec<OpenFs>,
+}
+
+/// A file system that this node has opened.
+struct OpenFs {
+    name: String,
+    fs: Arc<FileSystem>,
+    disk: PulsarDisk,
+}
+
+impl OpenFs {
+    fn is_dirty(&self) -> bool {
+        self.disk.status().dirty_bytes > 0
+    }
+
+    fn dirty_files(&self) -> Vec<Ino> {
+        let mut files = Vec::new();
+        for object in self.disk.dirty_objects() {
+            if let ObjectId::Inode(ino) = object {
+                files.push(Ino(ino));
+            }
+        }
+        files
+    }
 }
 
 impl Written {
     fn is_dirty(&self) -> bool {
-        self.filesystems
-            .iter()
-            .any(|(.., disk)| disk.status().dirty_bytes > 0)
+        self.filesystems.iter().any(OpenFs::is_dirty)
     }
 
     /// Returns once the daemon has been unable to flush for so long that it should give up.
     pub async fn is_stuck(&self) {
         let is_stuck = || {
-            let disks = self.filesystems.iter().map(|(.., disk)| disk);
-            let mut changed = disks
-                .filter(|disk| disk.status().dirty_bytes > 0)
+            let mut changed = self
+                .filesystems
+                .iter()
+                .filter(|open| open.is_dirty())
                 .peekable();
             if changed.peek().is_some() {
-                return changed.all(|disk| disk.is_stuck_for() >= STUCK_WITH_CHANGES);
+                return changed.all(|open| open.disk.is_stuck_for() >= STUCK_WITH_CHANGES);
             }
             self.cluster.waited_since(self.cluster.lease_until()) >= STUCK
         };
@@ -60,30 +81,18 @@ impl Written {
     /// Records the data that is not durable, and never will be. Returns whether there is any.
     pub async fn tell_lost(&self, topic: &DamageTopic) -> bool {
         let mut losses = Vec::new();
-        for (name, fs, disk) in &self.filesystems {
-            let inode = |object| {
-                if let ObjectId::Inode(ino) = object {
-                    Some(Ino(ino))
-                } else {
-                    None
-                }
-            };
-            let files: Vec<Ino> = disk.dirty_objects().into_iter().filter_map(inode).collect();
+        for open in &self.filesystems {
+            let files = open.dirty_files();
             if !files.is_empty()
-                && let Some(loss) = topic.add_loss(loss_now(topic, Cause::Stop, name, &files))
+                && let Some(loss) = topic.add_loss(loss_now(topic, Cause::Stop, &open.name, &files))
             {
-                losses.push((fs, loss));
+                losses.push((&open.fs, loss));
             }
         }
 
         for (fs, loss) in &losses {
-            name_files(
-                topic,
-                &fs.for_purpose(sld::Purpose::LastKnown),
-                loss,
-                LAST_WORDS,
-            )
-            .await;
+            let cached = fs.for_purpose(sld::Purpose::LastKnown);
+            name_files(topic, &cached, loss, PATH_TIME_MAX).await;
         }
 
         !losses.is_empty()
@@ -117,7 +126,11 @@ impl DamageTopic {
         let mut filesystems = Vec::new();
         for (id, info) in &config.filesystems {
             if let Some(fs) = self.mounts.if_open(*id) {
-                filesystems.push((info.name.clone(), fs, self.base.sld.disk(*id)));
+                filesystems.push(OpenFs {
+                    name: info.name.clone(),
+                    fs,
+                    disk: self.base.sld.disk(*id),
+                });
             }
         }
         Written {

@@ -1,5 +1,4 @@
-//! Gives this node's disks their class, carries out `disk set`, and describes moves between
-//! classes.
+//! Gives this node's disks their class, and carries out `disk set`.
 
 use crate::base::Answers;
 use crate::disks::DiskTopic;
@@ -24,7 +23,7 @@ impl DiskTopic {
 
     /// Reports the class of each disk of this node that has none: a new one, or one from before an
     /// upgrade.
-    pub(crate) async fn report_classes(&self) {
+    pub(super) async fn report_classes(&self) {
         for (uuid, path) in self.base.disk_paths() {
             let intended = self.intended_classes.lock().get(&uuid).copied();
             let config = self.base.config();

@@ -31,16 +31,10 @@ impl DiskTopic {
             ),
         };
 
-        if self
-            .redundancy
-            .change(
-                Command::Pool(PoolCommand::Drain(drainee, !how.cancel)),
-                how,
-                answers,
-            )
-            .await?
-            .is_none()
-        {
+        let drains = !how.cancel;
+        let command = Command::Pool(PoolCommand::Drain(drainee, drains));
+        let changed = self.redundancy.change(command, how, answers).await?;
+        if changed.is_none() {
             return Ok("nothing was changed".into());
         }
 
@@ -55,44 +49,37 @@ impl DiskTopic {
             format!("the cluster {event} {kind} {name}"),
         );
 
-        if !how.cancel {
-            let drains = |config: &Config| config.has_drain(drainee);
-            let is_empty = |config: &Config| config.is_vacant(drainee);
-            self.redundancy
-                .follow_exit(
-                    drainee,
-                    &format!("the drain of {name}"),
-                    answers,
-                    drains,
-                    is_empty,
-                )
-                .await?;
-
-            return Ok(format!(
-                "{name} is empty, and stays in the cluster; 'pulsar {kind} drain {name} --cancel' \
-                 uses it again"
-            ));
+        if how.cancel {
+            return Ok(describe_cancelled(&config, drainee, &name));
         }
 
-        let node = if let Drainee::Disk(disk) = drainee {
-            config.node_of(disk)
-        } else {
-            None
-        };
-        Ok(
-            match node
-                .filter(|node| config.has_drain(Drainee::Node(*node)))
-                .map(|node| node_name(&config, node))
-            {
-                Some(node) => format!(
-                    "{name} stays drained with its node; 'pulsar node drain {node} --cancel' ends \
-                     that"
-                ),
-                None => format!(
-                    "{name} takes copies again; copies move there if other disks are much fuller \
-                     ('pulsar balance')"
-                ),
-            },
-        )
+        let what = format!("the drain of {name}");
+        let is_wanted = |config: &Config| config.has_drain(drainee);
+        let is_empty = |config: &Config| config.is_vacant(drainee);
+        self.redundancy
+            .follow_exit(drainee, &what, answers, is_wanted, is_empty)
+            .await?;
+        Ok(format!(
+            "{name} is empty, and stays in the cluster; 'pulsar {kind} drain {name} --cancel' uses \
+             it again"
+        ))
     }
+}
+
+/// Says what becomes of a node or a disk whose drain has ended.
+fn describe_cancelled(config: &Config, drainee: Drainee, name: &str) -> String {
+    if let Drainee::Disk(disk) = drainee
+        && let Some(node) = config.node_of(disk)
+        && config.has_drain(Drainee::Node(node))
+    {
+        let node = node_name(config, node);
+        return format!(
+            "{name} stays drained with its node; 'pulsar node drain {node} --cancel' ends that"
+        );
+    }
+
+    format!(
+        "{name} takes copies again; copies move there if other disks are much fuller ('pulsar \
+         balance')"
+    )
 }

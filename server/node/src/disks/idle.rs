@@ -77,7 +77,7 @@ pub(crate) async fn run(topic: Weak<DiskTopic>, intervals: ProbeIntervals) {
 
 impl DiskTopic {
     /// The seconds since a disk's own device has last answered.
-    pub(crate) fn idle_s(&self, disk: DiskId) -> Option<u64> {
+    pub(super) fn idle_s(&self, disk: DiskId) -> Option<u64> {
         let last_answer = self
             .activities
             .lock()

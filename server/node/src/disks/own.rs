@@ -57,7 +57,7 @@ pub struct Device {
 impl DiskTopic {
     /// Reports to the cluster that a disk of this node is not served, because epochs wait for every
     /// disk that they count on.
-    pub(crate) async fn give_up(&self, disk: DiskId) {
+    async fn give_up(&self, disk: DiskId) {
         let text =
             format!("cannot open disk {disk} of this node: the cluster continues without it");
         self.base.events.add(Kind::DiskFault, true, text);
@@ -160,7 +160,7 @@ impl DiskTopic {
     }
 
     /// The name of the SSD that has a disk's front.
-    pub(crate) fn ssd_of(&self, disk: DiskId) -> Option<String> {
+    pub(super) fn ssd_of(&self, disk: DiskId) -> Option<String> {
         Some(self.base.mirror.front_of(disk)?.ssd().name().to_owned())
     }
 
@@ -170,12 +170,12 @@ impl DiskTopic {
     }
 
     /// Records that this node is about to serve a disk, so that it does not report it as missing.
-    pub(crate) fn expect_disk(&self, uuid: [u8; 16]) {
+    pub(super) fn expect_disk(&self, uuid: [u8; 16]) {
         self.own.lock().entry(uuid).or_default();
     }
 
     /// Forgets a disk that this node was about to serve.
-    pub(crate) fn disown(&self, uuid: &[u8; 16]) {
+    pub(super) fn disown(&self, uuid: &[u8; 16]) {
         self.intended_classes.lock().remove(uuid);
         self.own
             .lock()
@@ -268,7 +268,7 @@ impl DiskTopic {
     }
 
     /// Adds a disk that the first configuration lacks.
-    pub(crate) fn add_in_background(self: &Arc<Self>, device: Device) {
+    pub(super) fn add_in_background(self: &Arc<Self>, device: Device) {
         let weak = Arc::downgrade(self);
         self.base.spawn(async move {
             let Some(topic) = weak.upgrade() else { return };

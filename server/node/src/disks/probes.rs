@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 /// `disk_timeout_s`.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
 /// The interval between two looks at the configuration and the lease.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The disks that have the other current copies of a node's or a disk's data. Where there is no
 /// such copy, these are the failed disks that should have had one.
@@ -132,7 +132,7 @@ impl DiskTopic {
                 if disks.iter().all(|disk| self.is_out(*disk)) {
                     return Doubt::Failed;
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let doubt = tokio::select! {
@@ -141,17 +141,17 @@ impl DiskTopic {
             doubt = timeout(PROBE_TIME_MAX, check) => doubt.unwrap_or(Doubt::Unanswered),
         };
 
-        let judge = |disk| {
-            (
-                disk,
-                if self.is_out(disk) {
-                    Doubt::Failed
-                } else {
-                    doubt
-                },
-            )
+        let doubt_of = |disk| {
+            if self.is_out(disk) {
+                Doubt::Failed
+            } else {
+                doubt
+            }
         };
-        disks.into_iter().map(judge).collect()
+        disks
+            .into_iter()
+            .map(|disk| (disk, doubt_of(disk)))
+            .collect()
     }
 
     fn is_out(&self, disk: DiskId) -> bool {

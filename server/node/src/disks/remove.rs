@@ -4,15 +4,15 @@ use crate::base::{Answers, find_node};
 use crate::disks::DiskTopic;
 use crate::redundancy::How;
 use cluster::config::{Command, Config, Drainee};
-use cluster::{DiskId, MirrorId, VecSet, planner};
+use cluster::{DiskId, MirrorId, NodeId, VecSet, planner};
 use failure::{Failure, Outcome, bail};
 use reports::answer::Answer;
 use reports::status::facts::NodeFacts;
 use std::sync::Arc;
 
 impl DiskTopic {
-    /// Makes the disk of another node this one's. [`DiskTopic::add_device`] must follow. Returns the
-    /// mirrors whose copies change.
+    /// Makes the disk of another node this one's. [`DiskTopic::add_device`] must follow. Returns
+    /// the mirrors whose copies change.
     ///
     /// # Errors
     /// If the other node still uses it.
@@ -23,16 +23,11 @@ impl DiskTopic {
         answers: &Answers,
     ) -> Outcome<VecSet<MirrorId>> {
         self.expect_disk(uuid);
+        let node = self.base.cluster.local();
+        let command = Command::DiskAdopt { disk, node };
         let adopted = self
             .redundancy
-            .change(
-                Command::DiskAdopt {
-                    disk,
-                    node: self.base.cluster.local(),
-                },
-                How::default(),
-                answers,
-            )
+            .change(command, How::default(), answers)
             .await;
         adopted
             .map(Option::unwrap_or_default)
@@ -51,16 +46,11 @@ impl DiskTopic {
         let (id, info) = find_node(&config, name)?;
         let name = info.name.clone();
         if how.cancel {
-            self.redundancy
-                .change(
-                    Command::NodeLeave {
-                        node: id,
-                        leave: false,
-                    },
-                    how,
-                    answers,
-                )
-                .await?;
+            let stay = Command::NodeLeave {
+                node: id,
+                leave: false,
+            };
+            self.redundancy.change(stay, how, answers).await?;
             return Ok(format!("{name} stays in the cluster"));
         }
 
@@ -72,38 +62,55 @@ impl DiskTopic {
         let text = format!("{verb} node {name} (number {}, at {})", id.0, info.addr);
         let _ = answers.send(Answer::Note { text }).await;
 
-        if !info.up {
-            let command = if how.accept_loss {
-                planner::accepted_loss(&config, Drainee::Node(id)).map_err(Failure::new)?
-            } else {
-                Command::NodeRemove {
-                    node: id,
-                    accept_loss: false,
-                }
-            };
-            let Some(made) = self.redundancy.change(command, how, answers).await? else {
-                return Ok("nothing was changed".into());
-            };
-            self.redundancy.follow(&made, answers, |_| true).await;
-            return Ok(format!(
-                "{name} is no longer a node of this cluster; its name and address are free"
-            ));
+        if info.up {
+            self.empty_and_remove_node(id, &name, how, answers).await
+        } else {
+            self.remove_absent_node(&config, id, &name, how, answers)
+                .await
         }
+    }
 
-        self.require_no_mounts_on(&name, how).await?;
-        if self
-            .redundancy
-            .change(
-                Command::NodeLeave {
-                    node: id,
-                    leave: true,
-                },
-                how,
-                answers,
-            )
-            .await?
-            .is_none()
-        {
+    /// Removes a node at once, and waits until the others have made its copies anew.
+    async fn remove_absent_node(
+        &self,
+        config: &Config,
+        id: NodeId,
+        name: &str,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let command = if how.accept_loss {
+            planner::accepted_loss(config, Drainee::Node(id)).map_err(Failure::new)?
+        } else {
+            Command::NodeRemove {
+                node: id,
+                accept_loss: false,
+            }
+        };
+        let Some(made) = self.redundancy.change(command, how, answers).await? else {
+            return Ok("nothing was changed".into());
+        };
+
+        self.redundancy.follow(&made, answers, |_| true).await;
+        Ok(format!(
+            "{name} is no longer a node of this cluster; its name and address are free"
+        ))
+    }
+
+    async fn empty_and_remove_node(
+        &self,
+        id: NodeId,
+        name: &str,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        self.require_no_mounts_on(name, how).await?;
+
+        let leave = Command::NodeLeave {
+            node: id,
+            leave: true,
+        };
+        if self.redundancy.change(leave, how, answers).await?.is_none() {
             return Ok("nothing was changed".into());
         }
 
@@ -179,19 +186,11 @@ impl DiskTopic {
             return self.accept_loss_of(disk, how, answers).await;
         }
 
-        if self
-            .redundancy
-            .change(
-                Command::DiskLeave {
-                    disk,
-                    leave: !how.cancel,
-                },
-                how,
-                answers,
-            )
-            .await?
-            .is_none()
-        {
+        let leave = Command::DiskLeave {
+            disk,
+            leave: !how.cancel,
+        };
+        if self.redundancy.change(leave, how, answers).await?.is_none() {
             return Ok("nothing was changed".into());
         }
 

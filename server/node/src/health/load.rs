@@ -1,4 +1,4 @@
-//! Collects what the status page shows of all nodes: their load, the used space, and their mounts.
+//! Collects the load of all nodes for the status page, and counts this node's work.
 
 use crate::base::questions::{LoadReply, PEERS_TIME_MAX};
 use crate::health::HealthTopic;
@@ -25,6 +25,24 @@ pub struct LoadCounters {
     pub written_bytes: u64,
     /// The durations of the calls of `fsync`.
     pub fsyncs: Reading,
+}
+
+/// Reads the meters of all layers, from the top down.
+fn read_meters() -> Vec<Reading> {
+    let layers = [
+        fs::meters::ALL,
+        sld::meters::ALL,
+        sld::meters::cache::ALL,
+        sld::meters::events::ALL,
+        mirror::meters::ALL,
+        mirror::meters::disks::ALL,
+        cluster::shell::meters::ALL,
+    ];
+    layers
+        .into_iter()
+        .flatten()
+        .map(|meter| meter.read())
+        .collect()
 }
 
 impl HealthTopic {
@@ -77,24 +95,12 @@ impl HealthTopic {
             held_by: name(held),
             times,
         });
-        let layers = [
-            fs::meters::ALL,
-            sld::meters::ALL,
-            sld::meters::cache::ALL,
-            sld::meters::events::ALL,
-            mirror::meters::ALL,
-            mirror::meters::disks::ALL,
-        ];
+
         Work {
             schema_version: SCHEMA_VERSION,
             node: name(self.base.cluster.local().0),
             uptime_ms: u64::try_from(self.base.uptime().as_millis()).unwrap_or(u64::MAX),
-            meters: layers
-                .iter()
-                .chain([&cluster::shell::meters::ALL])
-                .flat_map(|all| all.iter())
-                .map(|m| m.read())
-                .collect(),
+            meters: read_meters(),
             waits: waits.collect(),
             asked: asked.into_iter().map(name).collect(),
             tallies: cluster::shell::tally::read_all(),

@@ -1,5 +1,5 @@
-//! Watches this node itself: work that stalls, saves of its state that fail, downtimes, and the load
-//! that `pulsar top` and the page show.
+//! Watches this node itself: work that stalls, saves of its state that fail, downtimes, and the
+//! load that `pulsar top` and the page show.
 
 mod load;
 mod saves;

@@ -1,5 +1,5 @@
-//! Samples this node's unfinished work, and keeps its stalls ready for reports. `status::stalls`
-//! has the rule.
+//! Samples this node's unfinished work, and keeps its stalls ready for reports.
+//! `reports::status::stalls` has the rule.
 //!
 //! Invariant: a report that the sampler has not renewed for 10 s is itself a stall.
 
@@ -119,7 +119,7 @@ fn is_of_call(stall: &Stall) -> bool {
 }
 
 /// Takes samples until the node stops.
-pub(crate) async fn sample(topic: Weak<HealthTopic>) {
+pub(super) async fn sample(topic: Weak<HealthTopic>) {
     let mut watch = Watch::default();
     while let Some(topic) = topic.upgrade() {
         topic.look_for_stalls(&mut watch);
@@ -363,46 +363,30 @@ impl HealthTopic {
         }
 
         let disks = self.base.mirror.status().disks;
-        let resyncs = || {
-            disks
+        let copies = disks.iter().flat_map(|disk| &disk.copies);
+        let resyncs = Vec::from_iter(copies.filter_map(|copy| Some((copy.mirror, copy.resync?))));
+        if let Some((mirror, _)) = resyncs.iter().max_by_key(|(_, resync)| resync.scanned) {
+            let steps = resyncs
                 .iter()
-                .flat_map(|disk| &disk.copies)
-                .filter_map(|copy| Some((copy.mirror, copy.resync?)))
-        };
-        if let Some((mirror, _)) = resyncs().max_by_key(|(_, resync)| resync.scanned) {
-            add(
-                Waiter::Resync,
-                Awaited::Copies(mirror),
-                resyncs()
-                    .map(|(_, resync)| resync.scanned + resync.copied)
-                    .sum(),
-            );
+                .map(|(_, resync)| resync.scanned + resync.copied);
+            add(Waiter::Resync, Awaited::Copies(*mirror), steps.sum());
         }
 
         let has_waste = |disk| {
-            view.config.serves(disk)
-                && view
-                    .config
-                    .disks
-                    .get(&disk)
-                    .is_some_and(|d| !d.waste.is_empty())
+            let info = view.config.disks.get(&disk);
+            view.config.serves(disk) && info.is_some_and(|info| !info.waste.is_empty())
         };
         if disks.iter().any(|disk| has_waste(disk.disk)) {
             add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
         }
 
         let known = self.stalls.0.lock();
-        for other in view
-            .config
-            .up()
-            .into_iter()
-            .filter(|other| *other != view.me)
-        {
-            add(
-                Waiter::Question(other),
-                Awaited::Itself,
-                known.others.get(&other).map_or(0, |(at, _)| at.0),
-            );
+        for other in view.config.up() {
+            if other != view.me {
+                // The time of the last answer grows as a count of steps would.
+                let steps = known.others.get(&other).map_or(0, |(at, _)| at.0);
+                add(Waiter::Question(other), Awaited::Itself, steps);
+            }
         }
     }
 

@@ -83,7 +83,7 @@ fn expired(config: &Config, timers: &mut Timers, now: u64) -> Vec<[u8; 32]> {
 
 impl MemberTopic {
     /// Removes the expired tokens until the node stops, so that no slow clock can revive one.
-    pub(crate) async fn remove_expired_tokens(self: Arc<Self>) {
+    pub(super) async fn remove_expired_tokens(self: Arc<Self>) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if !self.base.is_in_majority() || !self.base.knows_date() {

@@ -38,22 +38,11 @@ impl MemberTopic {
                 .await?;
         }
 
-        let all: Vec<String> = after
-            .placement
-            .labels
-            .get(&node)
-            .into_iter()
-            .flatten()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        Ok(format!(
-            "{} has {}",
-            info.name,
-            if all.is_empty() {
-                "no labels".into()
-            } else {
-                all.join(" ")
-            }
-        ))
+        let own = after.placement.labels.get(&node).into_iter().flatten();
+        let all = Vec::from_iter(own.map(|(key, value)| format!("{key}={value}")));
+        if all.is_empty() {
+            return Ok(format!("{} has no labels", info.name));
+        }
+        Ok(format!("{} has {}", info.name, all.join(" ")))
     }
 }

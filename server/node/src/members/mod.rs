@@ -1,5 +1,5 @@
-//! The nodes as members of the cluster: join tokens, labels, restarts, upgrades from older releases,
-//! and the settings that all nodes share.
+//! The nodes as members of the cluster: join tokens, labels, restarts, upgrades from older
+//! releases, and the settings that all nodes share.
 //!
 //! Excludes: the decision who is a member (`consensus`), and the removal of a node (`disks`).
 

@@ -8,7 +8,7 @@
 //! - The nodes that have shown their programs can elect a leader after the rise.
 //!
 //! Excludes: that no node becomes a member below the floor (`consensus`), and the next level
-//! (`features`).
+//! (`base::features`).
 
 use crate::base::peers::{Wire, encode};
 use crate::base::questions::{ProgramLevel, Question};

@@ -9,8 +9,17 @@ use serde::Serialize;
 use std::sync::Weak;
 use std::time::Duration;
 
+/// How long the status page waits for the mounts of the other nodes.
+const MOUNTS_TIME_MAX: Duration = Duration::from_millis(600);
+
+/// A daemon learns of an `umount` only after it has returned, and after the echoes that still run.
+pub(super) const UNMOUNT_LAG: Duration = Duration::from_secs(1);
+
+/// On a busy machine that takes several times as long.
+const UNMOUNT_LAGS_MAX: u32 = 3;
+
 /// Lets the leader know whether programs may depend on this node.
-pub(crate) async fn tell_of_mounts(topic: Weak<MountTopic>) {
+pub(super) async fn tell_of_mounts(topic: Weak<MountTopic>) {
     while let Some(topic) = topic.upgrade() {
         let has_mounts = topic.has_mounts.get().is_some_and(|ask| ask());
         topic.base.cluster.set_role(Role::Mounts, has_mounts);
@@ -18,9 +27,6 @@ pub(crate) async fn tell_of_mounts(topic: Weak<MountTopic>) {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
-
-/// How long the page waits for them.
-const MOUNTS_TIME_MAX: Duration = Duration::from_millis(600);
 
 /// A mount on some node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -33,12 +39,6 @@ pub struct ClusterMount {
     pub dir: String,
 }
 
-/// A daemon learns of an `umount` only after it has returned, and after the echoes that still run.
-pub(super) const UNMOUNT_LAG: Duration = Duration::from_secs(1);
-
-/// On a busy machine that takes several times as long.
-const UNMOUNT_LAGS_MAX: u32 = 3;
-
 impl MountTopic {
     pub(crate) async fn require_unmounted(&self, name: &str) -> Outcome<()> {
         let mounted = self.mounted(|_, fs| fs == name).await?;
@@ -50,16 +50,15 @@ impl MountTopic {
 
     /// The mounts of all nodes that answer, this node's first.
     pub async fn mounts_everywhere(&self) -> Vec<MountInfo> {
-        let mut facts = self
-            .base
-            .ask::<NodeFacts>(&Vec::from_iter(self.base.config().up()), ())
-            .await;
-        facts
-            .remove(&self.base.cluster.local())
-            .into_iter()
-            .chain(facts.into_values())
-            .flat_map(|facts| facts.mounts.served)
-            .collect()
+        let up = Vec::from_iter(self.base.config().up());
+        let mut replies = self.base.ask::<NodeFacts>(&up, ()).await;
+        let own = replies.remove(&self.base.cluster.local());
+
+        let mut mounts = Vec::new();
+        for facts in own.into_iter().chain(replies.into_values()) {
+            mounts.extend(facts.mounts.served);
+        }
+        mounts
     }
 
     /// Lists the mounts of a volume's path on all nodes that answer.
@@ -168,7 +167,7 @@ impl MountTopic {
     }
 
     /// The mounts that this node serves.
-    pub(crate) fn own_mounts(&self) -> Vec<MountInfo> {
+    pub(super) fn own_mounts(&self) -> Vec<MountInfo> {
         self.mounted
             .get()
             .map(|mounted| mounted())

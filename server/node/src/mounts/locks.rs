@@ -100,7 +100,7 @@ impl MountTopic {
     }
 
     /// This node's processes that have long waited for their turn at a database, without paths.
-    pub(crate) fn local_database_waits(&self) -> Vec<DatabaseWait> {
+    pub(super) fn local_database_waits(&self) -> Vec<DatabaseWait> {
         let config = self.base.config();
         let describe = |polled: PolledLock| {
             Some(DatabaseWait {

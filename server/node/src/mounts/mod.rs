@@ -1,8 +1,8 @@
-//! Serves this node's programs: the open file systems with their caches, the list of the mounts, the
-//! file locks, and what the node keeps after an absence.
+//! Serves this node's programs: the open file systems with their caches, the list of the mounts,
+//! the file locks, and what the node keeps after an absence.
 //!
-//! Excludes: the mounts themselves (`fuse` and `daemon`), and the commands that change a file system's
-//! size (`space`).
+//! Excludes: the mounts themselves (`fuse` and `daemon`), and the commands that change a file
+//! system's size (`space`).
 
 mod absence_peers;
 mod caches;

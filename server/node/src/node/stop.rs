@@ -4,7 +4,7 @@ use crate::node::Node;
 use std::time::Duration;
 
 /// A node that has had no lease for this many checks in a row counts as cut off.
-const LONELY_POLLS: u32 = 10;
+const CUT_OFF_POLLS: u32 = 10;
 /// How long a stopping node waits for all nodes to flush.
 const LEAVING_MAX: Duration = Duration::from_secs(8);
 
@@ -20,28 +20,34 @@ impl Node {
     /// together, the last ones have no majority left to flush to.
     pub async fn take_leave(&self) {
         self.mounts.finish_end();
-        let alone = async {
-            // Without a majority nothing can be made durable, so there is no point in waiting for
-            // others.
-            let mut polls = 0;
-            while polls < LONELY_POLLS {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                polls = if self.base.cluster.lease_valid() {
-                    0
-                } else {
-                    polls + 1
-                };
-            }
+        let flush_all = async {
+            tokio::join!(
+                self.space.close_accounts(),
+                self.mounts.write_back_everywhere()
+            );
         };
 
+        // Without a majority nothing can be made durable, so there is no point in waiting.
         let done = tokio::select! {
             biased;
-            _ = async { tokio::join!(self.space.close_accounts(), self.mounts.write_back_everywhere()) } => true,
+            () = flush_all => true,
             () = tokio::time::sleep(LEAVING_MAX) => false,
-            () = alone => false,
+            () = self.until_cut_off() => false,
         };
         if !done {
             tracing::warn!("not every node flushed its data before this node stopped");
+        }
+    }
+
+    async fn until_cut_off(&self) {
+        let mut polls_without_lease = 0;
+        while polls_without_lease < CUT_OFF_POLLS {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.base.cluster.lease_valid() {
+                polls_without_lease = 0;
+            } else {
+                polls_without_lease += 1;
+            }
         }
     }
 
@@ -64,12 +70,10 @@ impl Node {
     /// Closes this node's disks, with every block at its home and the newest configuration on each.
     /// It also saves the timers, and needs no other node.
     pub async fn close_disks(&self) {
-        if tokio::time::timeout(
-            CONFIG_TIME_MAX,
-            self.base.mirror.until_config_is_on_own_disks(),
-        )
-        .await
-        .is_err()
+        let written = self.base.mirror.until_config_is_on_own_disks();
+        if tokio::time::timeout(CONFIG_TIME_MAX, written)
+            .await
+            .is_err()
         {
             tracing::warn!("writing the configuration to a disk took too long");
         }

@@ -26,7 +26,7 @@ const REPORT_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Describes the copies that a change moves into their class, and those that it leaves outside.
 /// `end` is the configuration after all moves.
-pub(super) fn class_moves(before: &Config, end: &Config) -> Vec<String> {
+fn class_moves(before: &Config, end: &Config) -> Vec<String> {
     let mut lines = Vec::new();
     let mut unmoved = before.clone();
     unmoved.classes = end.classes.clone();

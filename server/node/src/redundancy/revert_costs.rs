@@ -2,7 +2,7 @@
 //!
 //! Invariant: no mount and no silent node makes a command fail. Stuck programs cannot unmount.
 //!
-//! Excludes: the copies that move or get lost (`consequences`).
+//! Excludes: the copies that move or get lost (`reports::consequences`).
 
 use crate::redundancy::RedundancyTopic;
 use cluster::config::Config;

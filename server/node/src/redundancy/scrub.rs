@@ -20,6 +20,9 @@ const FILE: &str = "last-scrub";
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const DAY_S: u64 = 24 * 3600;
 
+/// The key of the only timer of scrubs. It runs while the last scrub's date lies in the future.
+const EARLY_DATE: u64 = 0;
+
 impl RedundancyTopic {
     /// Starts or stops the scrub on all nodes that are up, and reports its progress.
     ///
@@ -72,14 +75,8 @@ impl RedundancyTopic {
         let verified_s = disk.scrub.verified_s()?;
         let now_s = self.base.date_s();
         if is_in_future(verified_s, now_s) {
-            return Some(
-                self.base
-                    .clocks
-                    .timers
-                    .lock()
-                    .seconds(Timed::Scrub, 0)
-                    .max(1),
-            );
+            let timers = self.base.clocks.timers.lock();
+            return Some(timers.seconds(Timed::Scrub, EARLY_DATE).max(1));
         }
         Some(now_s.saturating_sub(verified_s))
     }
@@ -105,8 +102,8 @@ impl RedundancyTopic {
         let is_early = is_in_future(verified.fold(first_s, u64::max), self.base.date_s());
 
         let mut timers = self.base.clocks.timers.lock();
-        timers.track(Timed::Scrub, is_early.then_some(0));
-        !is_early || timers.seconds(Timed::Scrub, 0) >= DAY_S
+        timers.track(Timed::Scrub, is_early.then_some(EARLY_DATE));
+        !is_early || timers.seconds(Timed::Scrub, EARLY_DATE) >= DAY_S
     }
 
     fn scrub_facts(&self) -> ScrubFacts {
@@ -127,6 +124,12 @@ impl RedundancyTopic {
     }
 }
 
+/// The date in [`FILE`], if that has one.
+fn load(topic: &RedundancyTopic) -> Option<u64> {
+    let bytes = topic.base.host.read(FILE).ok()?;
+    str::from_utf8(&bytes).ok()?.trim().parse().ok()
+}
+
 async fn save(topic: &RedundancyTopic, seconds: u64) {
     let line = format!("{seconds}\n");
     topic.base.host.save(FILE, line.into_bytes()).await;
@@ -136,12 +139,7 @@ async fn save(topic: &RedundancyTopic, seconds: u64) {
 pub(crate) async fn run(topic: Arc<RedundancyTopic>, days: u32) {
     let every_s = u64::from(days) * DAY_S;
     let _ = topic.scrub_every_s.set(every_s);
-    let stored = topic
-        .base
-        .host
-        .read(FILE)
-        .ok()
-        .and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
+    let stored = load(&topic);
 
     // Until then, this node knows only its own clock.
     let mut views = topic.base.cluster.view();
@@ -185,6 +183,16 @@ fn absent_nodes(config: &Config) -> Vec<(String, Option<ScrubFacts>)> {
     absent
 }
 
+fn state_of(scrub: ScrubFacts) -> TaskState {
+    match scrub {
+        ScrubFacts { running: true, .. } => TaskState::Running,
+        ScrubFacts { paused: true, .. } => TaskState::Paused,
+        ScrubFacts { stopped: true, .. } => TaskState::Stopped,
+        ScrubFacts { finished: true, .. } => TaskState::Done,
+        _ => TaskState::Idle,
+    }
+}
+
 /// Merges the scrubs of all nodes into one report. `None` stands for a node that did not answer.
 fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> TaskReport {
     let mut report = TaskReport {
@@ -194,29 +202,23 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
     };
     let mut all_done = true;
     for (name, facts) in nodes {
-        let Some(s) = facts else {
+        let Some(scrub) = facts else {
             all_done = false;
             report.lines.push(format!("{name}: no answer"));
             continue;
         };
-        if s.diskless {
+        if scrub.diskless {
             report.lines.push(format!("{name}: no disk to scrub"));
             continue;
         }
 
-        let state = match s {
-            ScrubFacts { running: true, .. } => TaskState::Running,
-            ScrubFacts { paused: true, .. } => TaskState::Paused,
-            ScrubFacts { stopped: true, .. } => TaskState::Stopped,
-            ScrubFacts { finished: true, .. } => TaskState::Done,
-            _ => TaskState::Idle,
-        };
+        let state = state_of(scrub);
         all_done &= state == TaskState::Done;
         report.state = report.state.max(state);
-        report.done += s.looked;
-        report.total += s.blocks;
-        report.found += s.repaired + s.unrepaired;
-        report.repaired += s.repaired;
+        report.done += scrub.looked;
+        report.total += scrub.blocks;
+        report.found += scrub.repaired + scrub.unrepaired;
+        report.repaired += scrub.repaired;
 
         if state == TaskState::Idle {
             report.lines.push(format!("{name}: no scrub on record"));
@@ -225,7 +227,7 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
         report.lines.push(format!(
             "{name}: {state}; {} of {} blocks of its copies scanned, {} of them in use and read; \
              {} copies repaired, {} damaged or not verified",
-            s.looked, s.blocks, s.checked, s.repaired, s.unrepaired
+            scrub.looked, scrub.blocks, scrub.checked, scrub.repaired, scrub.unrepaired
         ));
     }
 

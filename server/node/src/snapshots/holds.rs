@@ -141,7 +141,7 @@ impl SnapshotTopic {
     }
 
     /// Records the guards until the node stops.
-    pub(crate) async fn follow_holds(self: Arc<Self>) {
+    pub(super) async fn follow_holds(self: Arc<Self>) {
         let mut views = self.base.cluster.view();
         loop {
             let config = views.borrow_and_update().config.clone();

@@ -1,4 +1,5 @@
-//! Takes, keeps and deletes snapshots. It also guards restores, and knows the state of replications.
+//! Takes, keeps and deletes snapshots. It also guards restores, and knows the state of
+//! replications.
 //!
 //! Excludes: the blocks that a snapshot keeps (`fs::snapshot`), and the runs of a restore or a
 //! replication (`daemon`).

@@ -48,7 +48,7 @@ const OUTAGE_MAX: Duration = Duration::from_secs(20);
 /// The time for a flush of all that a node has written.
 const FLUSH_MAX: Duration = Duration::from_secs(15);
 /// The longest time that the writers wait for a slow node.
-pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3);
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
 /// The pause before the next attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -147,7 +147,7 @@ fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
 
 impl SnapshotTopic {
     /// Judges the expiries of a file system at this moment.
-    pub(crate) fn with_expiries<T>(
+    pub(super) fn with_expiries<T>(
         &self,
         config: &Config,
         fs: FsId,
@@ -164,7 +164,7 @@ impl SnapshotTopic {
     }
 
     /// The snapshots that the schedules of a file system no longer keep.
-    pub(crate) fn thinned(&self, config: &Config, fs: FsId) -> VecSet<SnapshotPoint> {
+    pub(super) fn thinned(&self, config: &Config, fs: FsId) -> VecSet<SnapshotPoint> {
         let date = self.base.date();
         let timers = self.base.clocks.timers.lock();
         let waited_s =
@@ -180,7 +180,7 @@ impl SnapshotTopic {
     }
 
     /// Whether the schedule with these paths wants a snapshot now.
-    pub(crate) fn is_snapshot_due(&self, config: &Config, fs: FsId, paths: &[String]) -> bool {
+    pub(super) fn is_snapshot_due(&self, config: &Config, fs: FsId, paths: &[String]) -> bool {
         let taken = schedule::taken(config.snapshots_of(fs), paths);
         schedule::Periods::with_paths(config, fs, paths)
             .is_some_and(|periods| periods.is_due(&taken, &self.base.now()))
@@ -301,7 +301,7 @@ impl SnapshotTopic {
 
     /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of
     /// their own.
-    pub(crate) async fn make_snapshot(
+    pub(super) async fn make_snapshot(
         self: &Arc<Self>,
         fs: FsId,
         wanted: Wanted,
@@ -510,7 +510,7 @@ impl SnapshotTopic {
     }
 
     /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
-    pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
+    pub(super) async fn spread_revision(&self, config: &Config, fs: FsId) {
         let step = SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision);
         let _ = self.step_on_all_nodes(config, step, NEWS_TIME_MAX).await;
     }
@@ -594,7 +594,7 @@ impl SnapshotTopic {
             .map(drop)
     }
 
-    pub(crate) async fn change_retention(
+    pub(super) async fn change_retention(
         &self,
         fs: FsId,
         command: RetentionCommand,
@@ -624,7 +624,7 @@ impl SnapshotTopic {
 
     /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep
     /// theirs.
-    pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
+    pub(super) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
         let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
         if let Some(why) = obstacle(&self.base.cluster.view().borrow(), id) {
             return Err(Failure::new(why));

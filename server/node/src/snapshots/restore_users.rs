@@ -37,8 +37,8 @@ pub type UserSearch =
     Arc<dyn Fn(FsId, BTreeSet<Ino>) -> BoxFuture<'static, Option<Vec<FileUser>>> + Send + Sync>;
 
 impl SnapshotTopic {
-    /// Sets the function with which this node answers [`SnapshotTopic::users_of`]. The node adds the holders
-    /// of locks itself.
+    /// Sets the function with which this node answers [`SnapshotTopic::users_of`]. The node adds
+    /// the holders of locks itself.
     pub fn answer_for_users(self: &Arc<Self>, search: UserSearch) {
         let own = Arc::downgrade(self);
         let answer: UsersAnswerer = Arc::new(move |UsersQuestion { fs, files }| {

@@ -111,7 +111,7 @@ impl SnapshotTopic {
     }
 
     /// Follows the schedules for directories. The failure of one does not stop the others.
-    pub(crate) async fn follow_scoped_schedules(
+    pub(super) async fn follow_scoped_schedules(
         self: &Arc<Self>,
         id: FsId,
         name: &str,
@@ -125,7 +125,7 @@ impl SnapshotTopic {
     }
 
     /// Takes and deletes the snapshots that the schedule with these paths asks for now.
-    pub(crate) async fn follow_schedule(
+    pub(super) async fn follow_schedule(
         self: &Arc<Self>,
         name: &str,
         paths: &[String],
@@ -311,7 +311,7 @@ impl SnapshotTopic {
 
     /// The refusals of the schedules that still lack a snapshot of a directory. It forgets the
     /// others. Only the node that follows the schedules would notice that a cause has gone.
-    pub(crate) fn current_refusals(&self, config: &Config) -> Vec<RefusedSchedule> {
+    pub(super) fn current_refusals(&self, config: &Config) -> Vec<RefusedSchedule> {
         let is_first = config.up().first() == Some(&self.base.cluster.local());
         let mut all = self.refused_schedules.lock();
         all.retain(|own| {

@@ -43,7 +43,7 @@ impl PreparedScope {
     ///
     /// # Errors
     /// If the scope becomes too large.
-    pub(crate) fn leave_out(mut self, paths: Vec<String>) -> Outcome<PreparedScope> {
+    pub(super) fn leave_out(mut self, paths: Vec<String>) -> Outcome<PreparedScope> {
         self.scope.left_out = paths;
         if !self.scope.fits() {
             bail!("{TOO_LARGE}");
@@ -175,7 +175,7 @@ pub(crate) struct SortedPaths {
 ///
 /// # Errors
 /// If it cannot tell. A passing error must not cost a directory the snapshot of a whole period.
-pub(crate) async fn sort_paths(
+pub(super) async fn sort_paths(
     fs: &FileSystem,
     name: &str,
     paths: &[String],
@@ -202,7 +202,8 @@ pub(crate) async fn sort_paths(
 
 impl SnapshotTopic {
     /// Finds the scope of some directories, and prepares them for a snapshot. The paths must be
-    /// [normal](reports::rules::scope_paths::normal_paths). The inner error says why only a whole snapshot can cover them.
+    /// [normal](reports::rules::scope_paths::normal_paths). The inner error says why only a whole
+    /// snapshot can cover them.
     ///
     /// # Errors
     /// If the cluster cannot take any snapshot now.
@@ -217,8 +218,8 @@ impl SnapshotTopic {
             .await
     }
 
-    /// Like [`SnapshotTopic::prepare_scope`], for a hidden snapshot of which only the paths in `within` will
-    /// be read. So one file does not cost a search of its whole directory.
+    /// Like [`SnapshotTopic::prepare_scope`], for a hidden snapshot of which only the paths in
+    /// `within` will be read. So one file does not cost a search of its whole directory.
     ///
     /// # Errors
     /// If the cluster cannot take any snapshot now.

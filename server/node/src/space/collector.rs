@@ -1,4 +1,4 @@
-//! Runs the online collector of file systems, on request. `upkeep::sweep` runs it without one.
+//! Runs the online collector of file systems, on request. `sweep` runs it without one.
 //!
 //! Invariants: a file system has at most one run in the whole cluster, which holds a token for it.
 //! A run continues when the client that started it disconnects.

@@ -9,10 +9,10 @@
 
 pub(super) mod accounts;
 pub(super) mod jobs;
-pub(super) mod lost_limits;
-pub(super) mod volumes;
+mod lost_limits;
+mod volumes;
 
-use crate::base::task_locks::{Task, begin_projects, mark};
+use crate::base::task_locks::{Task, begin_projects, mark_projects};
 use crate::base::{Answers, in_full, tell};
 use crate::space::SpaceTopic;
 use crate::space::tenancies::CurrentTenants;
@@ -34,10 +34,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// overwrites and removals fail.
 const COUNT_NEEDS: u64 = 200;
 
+/// The account of the files that lie in no directory with a quota.
+const ROOT_PROJECT: Who = Who::Project(0);
+
 /// The account of an owner. `None` for a directory that has none.
 async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     Ok(match subject {
-        Subject::Root => Some(Who::Project(0)),
+        Subject::Root => Some(ROOT_PROJECT),
         Subject::Directory(dir) => fs
             .project_at(fs.inode_with(dir))
             .await
@@ -54,15 +57,16 @@ async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Wh
         .accounts()
         .await
         .context(|| "cannot read the accounts".into())?;
-    let who = if accounts.is_empty() {
-        None
-    } else {
-        who_is(fs, subject).await?
-    };
+    if accounts.is_empty() {
+        return Ok(None);
+    }
+
+    let has_limit = |account: &Account| account.limit.unwrap_or_default() != Limit::default();
+    let who = who_is(fs, subject).await?;
     Ok(who.filter(|who| {
-        accounts.iter().any(|(own, account)| {
-            own == who && account.limit.unwrap_or_default() != Limit::default()
-        })
+        accounts
+            .iter()
+            .any(|(own, account)| own == who && has_limit(account))
     }))
 }
 
@@ -71,7 +75,7 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
     let limit = account.limit.unwrap_or_default();
     let id = |id| (id != Who::EVERY).then_some(id);
     let (subject, path) = match who {
-        Who::Project(0) => (Subject::Root, Some("/".into())),
+        ROOT_PROJECT => (Subject::Root, Some("/".into())),
         Who::Project(_) => {
             let project = account.project.filter(|project| !project.is_dissolved)?;
             fs.attributes(project.dir)
@@ -103,12 +107,8 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
 }
 
 async fn require_space_to_count(fs: &FileSystem) -> Outcome<()> {
-    if fs
-        .disk()
-        .usage()
-        .await
-        .is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS)
-    {
+    let usage = fs.disk().usage().await;
+    if usage.is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS) {
         bail!("the count of the quotas needs 0.5 % of free space; remove some files");
     }
     Ok(())
@@ -139,9 +139,8 @@ async fn make_project(
         .add_project(dir, &tenants)
         .await
         .context(|| "cannot change the quota".into())?;
-    mark(fs, purpose, progress)
-        .await
-        .map(|()| Who::Project(project))
+    mark_projects(fs, purpose, progress).await?;
+    Ok(Who::Project(project))
 }
 
 fn cannot_change() -> String {
@@ -212,28 +211,18 @@ impl SpaceTopic {
     /// The accounts that use more than their limits allow. It returns none if it cannot read them.
     pub async fn accounts_above_limits(&self, fs: &FileSystem) -> Vec<QuotaStatus> {
         let is_above = |account: &QuotaStatus| {
-            account
-                .limit_bytes
-                .is_some_and(|limit| account.used_bytes > limit)
-                || account
-                    .limit_files
-                    .is_some_and(|limit| account.files > limit)
+            let exceeds = |used: u64, limit: Option<u64>| limit.is_some_and(|limit| used > limit);
+            exceeds(account.used_bytes, account.limit_bytes)
+                || exceeds(account.files, account.limit_files)
         };
-        self.list_quotas(fs, None)
-            .await
-            .unwrap_or_default()
-            .accounts
-            .into_iter()
-            .filter(is_above)
-            .collect()
+
+        let mut list = self.list_quotas(fs, None).await.unwrap_or_default();
+        list.accounts.retain(is_above);
+        list.accounts
     }
 
     /// The accounts with the newest changes of all nodes.
-    pub(crate) async fn list_quotas(
-        &self,
-        fs: &FileSystem,
-        only: Option<Subject>,
-    ) -> Outcome<QuotaList> {
+    async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
         let what = || "cannot read the accounts".to_owned();
         let mut list = QuotaList {
             schema_version: SCHEMA_VERSION,
@@ -355,7 +344,7 @@ impl SpaceTopic {
             (None, Subject::Directory(dir)) => {
                 make_project(self, id, fs, fs.inode_with(dir), Purpose::Upkeep, progress).await?
             }
-            (who, _) => who.unwrap_or(Who::Project(0)),
+            (who, _) => who.unwrap_or(ROOT_PROJECT),
         };
         self.complete_accounts(id, fs, progress).await?;
         Ok(who)
@@ -391,7 +380,7 @@ impl SpaceTopic {
             .await
             .context(cannot_change)?;
         fs.recall_shares().await.context(cannot_change)?;
-        mark(fs, Purpose::Upkeep, progress).await?;
+        mark_projects(fs, Purpose::Upkeep, progress).await?;
         drop(task_lock);
 
         // A full file system must get rid of a quota too. The upkeep counts when there is space.
@@ -402,7 +391,7 @@ impl SpaceTopic {
     }
 
     /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
-    pub(crate) async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
+    async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
         let slots = fs.open_slots().await?;
         let config = self.base.config();
         Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
@@ -410,7 +399,7 @@ impl SpaceTopic {
 
     /// Ends all markings, and counts if the quota file calls for it. The caller holds the token of
     /// [`Task::Quotas`].
-    pub(crate) async fn complete_accounts(
+    async fn complete_accounts(
         self: &Arc<Self>,
         id: FsId,
         fs: &FileSystem,
@@ -424,7 +413,7 @@ impl SpaceTopic {
     }
 
     /// Removes the accounts of directories that are gone for good.
-    pub(crate) async fn forget_accounts(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
+    async fn forget_accounts(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
         let what = || "the accounts are out of reach".to_owned();
         self.note_older_limits(id, fs).await?;
         let dead = fs.dead_projects().await.context(what)?;

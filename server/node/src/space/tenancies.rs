@@ -28,8 +28,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// No inode names this project.
 const NO_PROJECT: u32 = u32::MAX;
 
+/// The directory of a tenancy that only announces a process.
+const NO_DIRECTORY: u64 = 0;
+
 fn command(fs: FsId, command: TenancyCommand) -> Command {
     Command::Pool(PoolCommand::Tenancies(fs, command))
+}
+
+/// A tenancy of this node that another node has taken.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LostTenancy {
+    fs: FsId,
+    dir: u64,
+    user: String,
 }
 
 /// Asks the majority for the tenants of one file system.
@@ -172,15 +183,14 @@ impl SpaceTopic {
                 let term = self.term_of(Some(pid)).await?;
                 let new = Tenancy {
                     node,
-                    dir: 0,
+                    dir: NO_DIRECTORY,
                     user,
                     access: Access::Shared,
                     standing: TenancyStanding::Held,
                     term,
                 };
-                self.take_tenancy(id, NO_PROJECT, &new)
-                    .await
-                    .map(|_| None)?
+                self.take_tenancy(id, NO_PROJECT, &new).await?;
+                None
             }
             TenancyOrder::Release { dir, user } => {
                 let dir = dir.map(|dir| numbering.key(dir));
@@ -191,13 +201,9 @@ impl SpaceTopic {
             TenancyOrder::List => None,
         };
 
-        Ok(answer(
-            self.tenancies(id)
-                .into_iter()
-                .filter(|tenancy| Some(tenancy.dir) == shown)
-                .collect(),
-            in_the_way,
-        ))
+        let mut tenancies = self.tenancies(id);
+        tenancies.retain(|tenancy| Some(tenancy.dir) == shown);
+        Ok(answer(tenancies, in_the_way))
     }
 
     async fn term_of(&self, pid: Option<u32>) -> Outcome<Term> {
@@ -325,47 +331,64 @@ impl SpaceTopic {
         }
     }
 
+    /// The tenancies of this boot that other nodes have taken.
+    fn lost_tenancies(&self, config: &Config, fs: FsId) -> Vec<LostTenancy> {
+        let mut lost = Vec::new();
+        for own in self.own_tenancies(config, fs) {
+            let is_current = own.term.boot == self.base.host.boot();
+            if is_current && own.standing == TenancyStanding::Lost {
+                lost.push(LostTenancy {
+                    fs,
+                    dir: own.dir,
+                    user: own.user.clone(),
+                });
+            }
+        }
+        lost
+    }
+
+    fn announce_loss(&self, lost: &LostTenancy, fs_name: &str) {
+        let user = &lost.user;
+        let text = format!(
+            "another node has taken the directory of {user:?} in {fs_name}; changes there fail here"
+        );
+        self.base.events.add(Kind::Lost, true, text);
+    }
+
+    async fn end_expired_terms(&self, id: FsId, terms: VecSet<Term>) {
+        for term in terms {
+            if self.is_over(term).await {
+                // The cluster refuses this only if the file system is gone.
+                let expire = TenancyCommand::Expire(self.base.cluster.local(), term);
+                let _ = self.end_tenancies(id, expire).await;
+            }
+        }
+    }
+
     /// Ends the tenancies whose terms are over, and reports lost ones, until the node stops.
-    pub(crate) async fn follow_tenancies(self: Arc<Self>) {
+    pub(super) async fn follow_tenancies(self: Arc<Self>) {
         let mut views = self.base.cluster.view();
         let mut told = VecSet::new();
         loop {
             let view = views.borrow_and_update().clone();
-            let mut lost = VecSet::new();
             let mut has_process = false;
-            for (id, info) in view.config.filesystems.iter().filter(|_| view.member) {
-                let mut terms = VecSet::new();
-                for own in self.own_tenancies(&view.config, *id) {
-                    terms.insert(own.term);
-                    let key = (*id, own.dir, own.user.clone());
-                    let is_current = own.term.boot == self.base.host.boot();
-                    if own.standing == TenancyStanding::Lost
-                        && is_current
-                        && lost.insert(key.clone())
-                        && !told.contains(&key)
-                    {
-                        let user = &own.user;
-                        let fs = &info.name;
-                        let text = format!(
-                            "another node has taken the directory of {user:?} in {fs}; changes \
-                             there fail here"
-                        );
-                        self.base.events.add(Kind::Lost, true, text);
-                    }
-                }
 
-                for term in terms {
-                    has_process |= term.process.is_some();
-                    if self.is_over(term).await {
-                        // The cluster refuses this only if the file system is gone.
-                        let _ = self
-                            .end_tenancies(*id, TenancyCommand::Expire(view.me, term))
-                            .await;
+            if view.member {
+                let mut lost = VecSet::new();
+                for (id, info) in &view.config.filesystems {
+                    for new in self.lost_tenancies(&view.config, *id) {
+                        if lost.insert(new.clone()) && !told.contains(&new) {
+                            self.announce_loss(&new, &info.name);
+                        }
                     }
+
+                    let own = self.own_tenancies(&view.config, *id);
+                    let terms = VecSet::from_iter(own.map(|own| own.term));
+                    has_process |= terms.iter().any(|term| term.process.is_some());
+                    self.end_expired_terms(*id, terms).await;
                 }
+                told = lost;
             }
-
-            told = if view.member { lost } else { told };
             tokio::select! {
                 biased;
                 changed = views.changed() => if changed.is_err() { return },

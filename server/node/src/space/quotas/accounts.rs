@@ -33,6 +33,13 @@ struct Directory {
     acl: Acl,
 }
 
+/// What a user who may enter a directory may know of its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PathView {
+    Shown,
+    Hidden,
+}
+
 /// The accounts of a file system, as far as the nodes had settled them at one moment.
 #[derive(Debug, Default)]
 pub struct Accounts {
@@ -48,12 +55,8 @@ impl SpaceTopic {
     /// Reads the accounts of a file system.
     pub async fn read_accounts(&self, name: &str) -> Outcome<Accounts> {
         let what = || "cannot read the accounts".to_owned();
-        let fs = self
-            .mounts
-            .filesystem(name)
-            .await?
-            .1
-            .for_purpose(Purpose::LookUp);
+        let (_, fs) = self.mounts.filesystem(name).await?;
+        let fs = fs.for_purpose(Purpose::LookUp);
         let is_counting = fs.has_quotas() && self.needs_count(&fs).await.context(what)?;
         let mut accounts = Accounts {
             is_counting,
@@ -115,7 +118,7 @@ impl Accounts {
     }
 
     /// Whether a user may know the path of a directory. `None` if they may not enter it.
-    fn shows_path(&self, dir: u64, uid: u32, groups: &[u32]) -> Option<bool> {
+    fn path_view(&self, dir: u64, uid: u32, groups: &[u32]) -> Option<PathView> {
         let (owner, group) = self.directories.get(&dir)?.owners;
         let mut at = dir;
         let mut is_listed = true;
@@ -129,7 +132,12 @@ impl Accounts {
             }
             is_listed &= at == dir || granted & READ != 0;
             if at == self.root {
-                return Some(is_listed || owner == uid || groups.contains(&group));
+                let is_shown = is_listed || owner == uid || groups.contains(&group);
+                return Some(if is_shown {
+                    PathView::Shown
+                } else {
+                    PathView::Hidden
+                });
             }
             at = directory.parent;
         }
@@ -168,30 +176,20 @@ impl Accounts {
             }
         });
         let of_directory = |account: &QuotaStatus| {
-            let shows_path = self.shows_path(
-                self.directory_of(account.subject).filter(|_| is_mounted)?,
-                uid,
-                groups,
-            )?;
+            let dir = self.directory_of(account.subject).filter(|_| is_mounted)?;
+            let shows_path = self.path_view(dir, uid, groups)? == PathView::Shown;
             (shows_path || only.is_some()).then(|| QuotaStatus {
                 path: account.path.clone().filter(|_| shows_path),
                 ..account.clone()
             })
         };
 
-        let distinct = BTreeSet::from_iter(groups.iter().copied());
-        let of_groups = distinct
-            .into_iter()
-            .filter_map(|group| self.of_person(Subject::Group, group));
-        let own = self
-            .all
-            .values()
-            .filter_map(of_directory)
-            .chain(self.of_person(Subject::User, uid))
-            .chain(of_groups);
-        let accounts = own
-            .filter(|account| only.is_none_or(|only| only == account.subject))
-            .collect();
+        let mut accounts = Vec::from_iter(self.all.values().filter_map(of_directory));
+        accounts.extend(self.of_person(Subject::User, uid));
+        for group in BTreeSet::from_iter(groups.iter().copied()) {
+            accounts.extend(self.of_person(Subject::Group, group));
+        }
+        accounts.retain(|account| only.is_none_or(|only| only == account.subject));
 
         QuotaList {
             schema_version: SCHEMA_VERSION,
@@ -202,7 +200,8 @@ impl Accounts {
 
     /// The path of a directory, if a user without any rights of their own could find and enter it.
     pub fn public_path(&self, subject: Subject) -> Option<String> {
-        let is_public = self.shows_path(self.directory_of(subject)?, STRANGER, &[])?;
+        let dir = self.directory_of(subject)?;
+        let is_public = self.path_view(dir, STRANGER, &[])? == PathView::Shown;
         self.all.get(&subject)?.path.clone().filter(|_| is_public)
     }
 

@@ -17,19 +17,25 @@ const VOLUMES_MAX: usize = 10_000;
 /// No description comes near this size.
 const SPEC_BYTES_MAX: u32 = 1 << 16;
 
-/// The directory with a volume's files, and whether its description gives it a size.
-async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<(Ino, bool)> {
+/// What the directory of a volume shows.
+struct Volume {
+    /// The directory with its files.
+    data: Ino,
+    /// Whether its description gives it a size.
+    has_size: bool,
+}
+
+async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<Volume> {
     let data = fs.lookup(home, b"data").await?.ino;
     let spec = fs.lookup(home, b"volume.json").await?.ino;
-    let spec = fs
+    let json = fs
         .read_unnoticed(spec, 0, SPEC_BYTES_MAX)
         .await?
         .contiguous();
-    Ok((
-        data,
-        serde_json::from_slice::<serde_json::Value>(&spec)
-            .is_ok_and(|spec| spec["size_bytes"].is_u64()),
-    ))
+
+    let spec = serde_json::from_slice::<serde_json::Value>(&json);
+    let has_size = spec.is_ok_and(|spec| spec["size_bytes"].is_u64());
+    Ok(Volume { data, has_size })
 }
 
 /// The names in the directory of the volumes. An ordinary file system may have a directory of that
@@ -141,15 +147,13 @@ impl SpaceTopic {
         let is_writable = !self.base.config().snapshots_of(id).sites.is_read_only();
 
         for (own, home) in homes {
-            if let Some((_, has_size)) = describe(&fs, home)
-                .await
-                .ok()
-                .filter(|(data, _)| !limited.contains(data))
+            if let Ok(volume) = describe(&fs, home).await
+                && !limited.contains(&volume.data)
             {
                 all.push(VolumeStatus {
                     fs: name.into(),
                     name: own,
-                    lacks_limit: has_size && is_writable,
+                    lacks_limit: volume.has_size && is_writable,
                     ..VolumeStatus::default()
                 });
             }
