@@ -63,9 +63,8 @@ impl Clocks {
     /// Continues the timers of the previous daemon.
     pub(crate) fn load(host: &dyn Host) -> Clocks {
         let stored = host.read(FILE);
-        let readings: Vec<Reading> = match stored
-            .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-        {
+        let parsed = stored.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let readings: Vec<Reading> = match parsed {
             Ok(readings) => readings,
             Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
             Err(e) => {

@@ -88,6 +88,21 @@ struct SlowAnswer {
     facts: BoxFuture<'static, Envelope>,
 }
 
+impl SlowAnswer {
+    /// `reply` wraps the result of the answer for its way back.
+    fn new<T: 'static, R: Reply + 'static>(
+        permit: OwnedSemaphorePermit,
+        answer: BoxFuture<'static, T>,
+        reply: fn(T) -> R,
+    ) -> SlowAnswer {
+        let facts = Box::pin(async move {
+            let result = answer.await;
+            reply(result).seal()
+        });
+        SlowAnswer { permit, facts }
+    }
+}
+
 /// The other daemons.
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
@@ -184,51 +199,41 @@ impl Peers {
                 let services = self.services.get()?;
                 let permit = services.permit()?;
                 let answer = (services.answer)(question.clone());
-                let facts = Box::pin(async {
-                    let services = answer.await;
-                    ServicesReply { services }.seal()
-                });
-                Some(SlowAnswer { permit, facts })
+                Some(SlowAnswer::new(permit, answer, |services| ServicesReply {
+                    services,
+                }))
             }
             Question::Target(question) => {
                 let targets = self.targets.get()?;
                 let permit = targets.permit()?;
                 let answer = (targets.answer)(question.clone());
-                let facts = Box::pin(async {
-                    let target = answer.await;
-                    TargetReply { target }.seal()
-                });
-                Some(SlowAnswer { permit, facts })
+                Some(SlowAnswer::new(permit, answer, |target| TargetReply {
+                    target,
+                }))
             }
             &Question::Programs(order) => {
                 let answerer = self.programs.get()?;
                 let permit = answerer.permit()?;
                 let answer = (answerer.answer)(order);
-                let facts = Box::pin(async {
-                    let programs = answer.await;
-                    ProgramsReply { programs }.seal()
-                });
-                Some(SlowAnswer { permit, facts })
+                Some(SlowAnswer::new(permit, answer, |programs| ProgramsReply {
+                    programs,
+                }))
             }
             Question::Users(question) => {
                 let answerer = self.users.get()?;
                 let permit = answerer.permit()?;
                 let answer = (answerer.answer)(question.clone());
-                let facts = Box::pin(async {
-                    let users = answer.await;
-                    UsersReply { users }.seal()
-                });
-                Some(SlowAnswer { permit, facts })
+                Some(SlowAnswer::new(permit, answer, |users| UsersReply {
+                    users,
+                }))
             }
             Question::Alerts(question) => {
                 let alerts = self.alerts.get()?;
                 let permit = alerts.permit()?;
                 let answer = (alerts.answer)(question.clone());
-                let facts = Box::pin(async {
-                    let alerts = answer.await;
-                    AlertsReply { alerts }.seal()
-                });
-                Some(SlowAnswer { permit, facts })
+                Some(SlowAnswer::new(permit, answer, |alerts| AlertsReply {
+                    alerts,
+                }))
             }
             Question::Probe(disks) => {
                 let permit = self.probes.permit()?;

@@ -69,6 +69,13 @@ impl Checked {
     }
 }
 
+/// A repair frees the lost blocks that nothing uses only once, and then repairs what that leaves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    First,
+    AfterFreeing,
+}
+
 fn failed_repair(name: &str, error: FsError) -> Failure {
     let why = match error {
         FsError::Again => "the cluster has changed meanwhile; run it again".into(),
@@ -207,12 +214,12 @@ impl DamageTopic {
             bail!("{choice}. Nothing was changed");
         }
 
-        for may_free in [true, false] {
+        for round in [Round::First, Round::AfterFreeing] {
             found = repair_into(&mut log, name, &fs, found, &is_whole, &mut files, progress)
                 .await
                 .map_err(failed)?;
             hurt = self.hurt_files(id, name, &fs, answers).await?;
-            if !may_free || !is_whole() {
+            if round == Round::AfterFreeing || !is_whole() {
                 break;
             }
             let freed = self

@@ -100,16 +100,11 @@ impl LossRecord {
 
     /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
     pub(super) fn unblock_programs(&self) {
-        let is_clear = self
-            .me
-            .get()
-            .is_none_or(|me| self.record.lock().open_count(*me) == 0);
-        if let Some(blocklist) = self
-            .blocklist
-            .get()
-            .and_then(Weak::upgrade)
-            .filter(|_| is_clear)
-        {
+        let has_open_losses = |me: &NodeId| self.record.lock().open_count(*me) > 0;
+        if self.me.get().is_some_and(has_open_losses) {
+            return;
+        }
+        if let Some(blocklist) = self.blocklist.get().and_then(Weak::upgrade) {
             blocklist.lift();
         }
     }

@@ -307,13 +307,9 @@ impl Drop for Inherited<'_> {
 
 /// Names the files of a loss once the cluster has admitted this node.
 pub(super) async fn find_paths(topic: Arc<DamageTopic>, loss: Loss) {
-    let is_recovered = topic
-        .base
-        .cluster
-        .view()
-        .wait_for(|view| view.member && view.recovered == Layer::Fs)
-        .await
-        .is_ok();
+    let mut views = topic.base.cluster.view();
+    let recovered = views.wait_for(|view| view.member && view.recovered == Layer::Fs);
+    let is_recovered = recovered.await.is_ok();
     if let Some(name) = loss.fs.as_ref().filter(|_| is_recovered)
         && let Ok((_, fs)) = topic.mounts.filesystem(name).await
     {

@@ -54,14 +54,8 @@ impl MemberTopic {
                 && node.is_some_and(|node| node.leaving && !node.voter)
                 && !view.config.has_copies(me)
         };
-        if self
-            .base
-            .cluster
-            .view()
-            .wait_for(|view| left(view))
-            .await
-            .is_err()
-        {
+        let mut views = self.base.cluster.view();
+        if views.wait_for(|view| left(view)).await.is_err() {
             std::future::pending::<()>().await;
         }
     }

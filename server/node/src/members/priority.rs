@@ -4,6 +4,20 @@ use crate::members::MemberTopic;
 use cluster::config::{Command, PoolCommand, Priority};
 use failure::Outcome;
 
+fn describe(priority: Priority) -> &'static str {
+    match priority {
+        Priority::Programs => {
+            "programs: a resync keeps 10 % of a busy disk's time, and a scrub 3 %"
+        }
+        Priority::Balanced => {
+            "balanced: a resync keeps 33 % of a busy disk's time, and a scrub 10 %"
+        }
+        Priority::Background => {
+            "background: a resync keeps 75 % of a busy disk's time, and a scrub 45 %"
+        }
+    }
+}
+
 impl MemberTopic {
     /// Changes the priority on all nodes if `new` has one, and describes it.
     ///
@@ -17,18 +31,7 @@ impl MemberTopic {
                 .await?;
         }
 
-        Ok(
-            match new.unwrap_or(self.base.config().background.priority) {
-                Priority::Programs => {
-                    "programs: a resync keeps 10 % of a busy disk's time, and a scrub 3 %"
-                }
-                Priority::Balanced => {
-                    "balanced: a resync keeps 33 % of a busy disk's time, and a scrub 10 %"
-                }
-                Priority::Background => {
-                    "background: a resync keeps 75 % of a busy disk's time, and a scrub 45 %"
-                }
-            },
-        )
+        let priority = new.unwrap_or(self.base.config().background.priority);
+        Ok(describe(priority))
     }
 }

@@ -455,13 +455,8 @@ impl SnapshotTopic {
 
     async fn pause_schedule(&self, name: &str) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
-        if self
-            .base
-            .config()
-            .snapshots_of(id)
-            .as_replica
-            .has_default_schedule
-        {
+        let config = self.base.config();
+        if config.snapshots_of(id).as_replica.has_default_schedule {
             // A later schedule would inherit the numbers of a paused one.
             self.change_snapshots(id, SnapshotCommand::Schedule(None))
                 .await?;
@@ -612,13 +607,8 @@ impl SnapshotTopic {
     async fn remove_schedule(&self, name: &str, paths: Vec<String>) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
         let list = paths.join(", ");
-        if self
-            .base
-            .config()
-            .snapshots_of(id)
-            .scoped_schedule(&paths)
-            .is_none()
-        {
+        let config = self.base.config();
+        if config.snapshots_of(id).scoped_schedule(&paths).is_none() {
             bail!("{name} has no schedule for {list}; see 'pulsar snapshot schedule {name}'");
         }
 

@@ -196,32 +196,7 @@ impl SnapshotTopic {
     ) -> Outcome<Answer> {
         self.base.until_member().await?;
         let id = find_fs(&self.base.config(), fs)?;
-        let mut served = Instant::now();
-        let outage = async {
-            loop {
-                sleep(PROGRESS_INTERVAL).await;
-                let text = self
-                    .base
-                    .wait()
-                    .map(|wait| wait.to_string())
-                    .unwrap_or_default();
-                tell(answers)(&text, 0, 0);
-
-                let alone = (!self.base.is_in_majority()).then_some("this node has no majority");
-                let view = self.base.cluster.view().borrow().clone();
-                // A recovery waits for a hanging disk as a flush does, so it gets as much time.
-                let patience = if alone.is_none() && is_recovering(&view) {
-                    DRAIN_MAX
-                } else {
-                    OUTAGE_MAX
-                };
-                match alone.or_else(|| obstacle(&view, id)) {
-                    None => served = Instant::now(),
-                    Some(why) if served.elapsed() > patience => return why,
-                    Some(_) => {}
-                }
-            }
-        };
+        let outage = self.until_long_outage(id, Instant::now(), answers);
 
         tokio::select! {
             biased;
@@ -229,6 +204,36 @@ impl SnapshotTopic {
             why = outage => Err(Failure::new(format!(
                 "{why}; see 'pulsar status'. A change may still take effect later"
             ))),
+        }
+    }
+
+    /// Sends signs of life, until the cluster has been unable to serve a file system for too long.
+    /// Returns the reason. `served` is the last moment at which it could.
+    async fn until_long_outage(
+        &self,
+        id: FsId,
+        mut served: Instant,
+        answers: &Answers,
+    ) -> &'static str {
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            let wait = self.base.wait().map(|wait| wait.to_string());
+            tell(answers)(&wait.unwrap_or_default(), 0, 0);
+
+            let alone = (!self.base.is_in_majority()).then_some("this node has no majority");
+            let view = self.base.cluster.view().borrow().clone();
+
+            // A recovery waits for a hanging disk as a flush does, so it gets as much time.
+            let patience = if alone.is_none() && is_recovering(&view) {
+                DRAIN_MAX
+            } else {
+                OUTAGE_MAX
+            };
+            match alone.or_else(|| obstacle(&view, id)) {
+                None => served = Instant::now(),
+                Some(why) if served.elapsed() > patience => return why,
+                Some(_) => {}
+            }
         }
     }
 

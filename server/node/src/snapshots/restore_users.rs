@@ -174,19 +174,21 @@ impl SnapshotTopic {
             .ask_within::<NodeFacts>(nodes, (), ANSWER_TIME_MAX)
             .await;
 
+        let has_it_mounted = |facts: &NodeFacts| {
+            facts
+                .mounts
+                .served
+                .iter()
+                .any(|mount| Some(&mount.fs) == fs_name)
+        };
+
         let mut older = Vec::new();
         for node in std::mem::take(nodes) {
             match all_facts.get(&node) {
                 Some(facts) if facts.base.level >= Level::GUARDS => {
                     nodes.insert(node);
                 }
-                Some(facts)
-                    if facts
-                        .mounts
-                        .served
-                        .iter()
-                        .any(|own| Some(&own.fs) == fs_name) =>
-                {
+                Some(facts) if has_it_mounted(facts) => {
                     older.push(node);
                     census.older.push(node_name(&config, node));
                 }

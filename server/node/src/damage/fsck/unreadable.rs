@@ -129,13 +129,8 @@ impl DamageTopic {
 
         let mut done = 0;
         let mut total = 0;
-        for (mirror, info) in self
-            .base
-            .config()
-            .mirrors
-            .iter()
-            .filter(|(_, info)| info.fs == id)
-        {
+        let config = self.base.config();
+        for (mirror, info) in config.mirrors.iter().filter(|(_, info)| info.fs == id) {
             total += u64::from(info.blocks);
             if !away.contains(mirror) {
                 done += u64::from(info.blocks);

@@ -38,12 +38,8 @@ fn is_wanted(config: &Config, fs: FsId, snapshot: &Snapshot) -> bool {
 /// What the next run of a replication does with a snapshot.
 pub(crate) fn next_run(config: &Config, fs: FsId, snapshot: &Snapshot) -> Option<NextRun> {
     let all = config.snapshots_of(fs);
-    if config
-        .retention_of(fs)
-        .tags_of(snapshot.number)
-        .next()
-        .is_some()
-    {
+    let mut tags = config.retention_of(fs).tags_of(snapshot.number);
+    if tags.next().is_some() {
         return None;
     }
     if all.holder(snapshot).is_some() {
@@ -83,12 +79,10 @@ impl SnapshotTopic {
             .await?;
         let config = self.base.config();
         let sites = &config.snapshots_of(fs).sites;
-        if let Some(name) = config
-            .filesystems
-            .get(&fs)
-            .map(|info| &info.name)
-            .filter(|_| sites.changes != before)
+        if sites.changes != before
+            && let Some(info) = config.filesystems.get(&fs)
         {
+            let name = &info.name;
             self.spread_revision(&config, fs).await;
             let text = match sites.role {
                 Some(Role::Replica) => {

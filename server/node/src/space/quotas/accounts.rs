@@ -223,20 +223,23 @@ impl Accounts {
     pub fn fullest(&self, count: usize) -> Vec<QuotaStatus> {
         let fullness =
             |account: &QuotaStatus| account.fullness().into_iter().flatten().reduce(f64::max);
-        let mut limited = Vec::from_iter(
-            self.all
-                .values()
-                .filter(|account| !account.path.as_deref().is_some_and(is_removed))
-                .filter_map(|account| Some((fullness(account)?, account))),
-        );
-        limited.sort_by(|a, b| b.0.total_cmp(&a.0));
+        let mut limited = Vec::new();
+        for account in self.all.values() {
+            let is_of_removed_volume = account.path.as_deref().is_some_and(is_removed);
+            if !is_of_removed_volume && let Some(fullness) = fullness(account) {
+                limited.push((fullness, account));
+            }
+        }
+        limited.sort_by(|(one, _), (other, _)| other.total_cmp(one));
+        limited.truncate(count);
+
+        let without_path = |account: &QuotaStatus| QuotaStatus {
+            path: None,
+            ..account.clone()
+        };
         limited
             .into_iter()
-            .take(count)
-            .map(|(_, account)| QuotaStatus {
-                path: None,
-                ..account.clone()
-            })
+            .map(|(_, account)| without_path(account))
             .collect()
     }
 }
