@@ -146,8 +146,8 @@ impl Opened {
             .await
     }
 
-    /// Takes a snapshot. That of a replication expires after [`node::SnapshotTopic::note_common`] has named a
-    /// later one.
+    /// Takes a snapshot. That of a replication expires after [`node::SnapshotTopic::note_common`]
+    /// has named a later one.
     async fn take(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>) -> Outcome<Snapshot> {
         let expires = matches!(
             origin,

@@ -4,8 +4,8 @@
 //! versions may meet.
 
 use crate::base::history::log::{HistoryNews, HistoryOffer};
-use crate::health::LoadCounters;
 use cluster::config::{Attempt, Level};
+use cluster::shell::meter;
 use cluster::{DiskId, FsId, MirrorId, NodeId, Revision, VecSet};
 use reports::answer::{TaskAction, TaskReport};
 use reports::locks::LockReport;
@@ -322,6 +322,19 @@ pub(crate) struct Heard {}
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HistoryReply {
     pub history: HistoryNews,
+}
+
+/// The work of the programs of one node since its daemon started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadCounters {
+    /// The time since the daemon started.
+    pub uptime_ms: u64,
+    /// The bytes read, without those that the kernel had in its cache.
+    pub read_bytes: u64,
+    /// The bytes written.
+    pub written_bytes: u64,
+    /// The durations of the calls of `fsync`.
+    pub fsyncs: meter::Reading,
 }
 
 /// The work of a node's programs.

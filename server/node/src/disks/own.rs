@@ -232,8 +232,8 @@ impl DiskTopic {
         // The cluster may have found a rollback while the caller formatted the new disk.
         require_movable(&self.base.config(), Drainee::Disk(old))?;
 
-        // Each node applies this in `base/cluster/src/config/disks.rs`. The new epoch then starts the
-        // resync in `mirror`, which fills the disk after this call has returned.
+        // Each node applies this in `base/cluster/src/config/disks.rs`. The new epoch then starts
+        // the resync in `mirror`, which fills the disk after this call has returned.
         let replace = keeping_sole_copies(&self.base.config(), Command::DiskReplace { old, new });
         if let Err(refusal) = self.base.propose(replace).await {
             // The pool or the healing may have used the new disk already. The planner then finds

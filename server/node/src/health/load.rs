@@ -1,31 +1,17 @@
 //! Collects the load of all nodes for the status page, and counts this node's work.
 
-use crate::base::questions::{LoadReply, PEERS_TIME_MAX};
+use crate::base::questions::{LoadCounters, LoadReply, PEERS_TIME_MAX};
 use crate::health::HealthTopic;
 use cluster::shell::meter::Reading;
 use cluster::{NodeId, VecMap};
 use reports::answer::{Waits, Work};
 use reports::status::facts::NodeFacts;
 use reports::status::{self, SCHEMA_VERSION};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a sample waits for the other nodes.
 const COUNTERS_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// What the programs of one node have done since its daemon started.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoadCounters {
-    /// The time since the daemon started.
-    pub uptime_ms: u64,
-    /// The bytes read, without those that the kernel had in its cache.
-    pub read_bytes: u64,
-    /// The bytes written.
-    pub written_bytes: u64,
-    /// The durations of the calls of `fsync`.
-    pub fsyncs: Reading,
-}
 
 /// Reads the meters of all layers, from the top down.
 fn read_meters() -> Vec<Reading> {

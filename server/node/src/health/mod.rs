@@ -5,7 +5,6 @@ mod load;
 mod saves;
 mod stalls;
 
-pub use load::LoadCounters;
 pub use saves::Save;
 pub(crate) use stalls::ASK_EVERY;
 
