@@ -10,7 +10,8 @@
 //! | `client` | writes to the copies of a mirror, reads them, and mends single blocks |
 //! | `server` | fences the requests to this node's disks, and answers them from one copy |
 //! | `disk` | runs one disk: its log, its checkpoints, its reads, its growth and its front |
-//! | `config_copy`, `devices` | a disk's copy of the configuration; the devices below a disk |
+//! | `config_copy` | a disk's copy of the configuration |
+//! | `devices` | the devices below a disk |
 //! | `governor`, `meters`, `tasks` | make background work wait; count calls; own tasks |
 
 pub(crate) mod client;

@@ -80,8 +80,8 @@ fn many_pairs_of_commands_have_an_order() {
     }
 }
 
-/// Plays pairs of restores and deletions on daemons with a bug of `server/node/src/planted.rs`, until the
-/// judge objects.
+/// Plays pairs of restores and deletions on daemons with a bug of `server/node/src/planted.rs`,
+/// until the judge objects.
 fn require_found(bug: &str, is_wanted: impl Fn([Command; 2]) -> bool) {
     if !cfg!(debug_assertions) {
         return harness::skip("planted bugs need debug assertions");
