@@ -335,6 +335,7 @@ impl FileSystem {
             bytes[offset.min(len) as usize..end.min(len) as usize].fill(0);
             inode.body = Body::Inline(Bytes::from(bytes));
             inode.write(&mut tx, &[]);
+            tx.set_duty(Duty::PromisedWrite);
             tx.commit().await?;
             return Ok(true);
         }

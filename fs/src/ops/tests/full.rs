@@ -1,7 +1,7 @@
 //! Calls that free space, in a file system that has none left.
 
 use super::ROOT;
-use crate::ops::data::Allocate;
+use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::xattr::SetMode;
 use crate::snapshot::tests::Scene;
 use crate::{FsError, Ino, RenameFlags, Result};
@@ -95,6 +95,20 @@ async fn a_hole_can_be_punched_again() {
     make_full(&mut scene, true).await;
 
     assert_eq!(punch(&scene, image, BLOCK, BLOCK).await, Ok(()));
+    require_intact(&mut scene).await;
+}
+
+/// A snapshot needs a copy of the inode, which holds the bytes of such a file.
+#[tokio::test]
+async fn a_tiny_file_can_be_punched() {
+    let mut scene = Scene::new(&[BLOCKS]).await;
+    let tiny = scene.file("tiny", 0).await;
+    let bytes = Payload::new(0, &[7; 1000]);
+    let written = scene.fs.write(tiny, At::Offset(0), bytes, false).await;
+    written.unwrap();
+    make_full(&mut scene, true).await;
+
+    assert_eq!(punch(&scene, tiny, 0, BLOCK).await, Ok(()));
     require_intact(&mut scene).await;
 }
 
