@@ -21,8 +21,8 @@ impl DiskTopic {
         }
     }
 
-    /// Reports the class of each disk of this node that has none: a new one, or one from before an
-    /// upgrade.
+    /// Records a class in the configuration for each disk of this node that has none: a new one, or
+    /// one from before an upgrade. It takes the class that a command has named, or else guesses.
     pub(super) async fn report_classes(&self) {
         for (uuid, path) in self.base.disk_paths() {
             let intended = self.intended_classes.lock().get(&uuid).copied();

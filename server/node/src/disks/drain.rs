@@ -12,7 +12,8 @@ use reports::status::node_name;
 use std::sync::Arc;
 
 impl DiskTopic {
-    /// Empties a node or a disk that stays in the cluster, or ends that.
+    /// Moves all copies off a node or a disk that stays in the cluster, and waits until it is
+    /// empty. With `how.cancel`, it ends the drain instead.
     pub async fn drain(
         self: &Arc<Self>,
         target: &DrainTarget,

@@ -8,6 +8,7 @@ use reports::status::facts::DriveFacts;
 use reports::status::{DiskFacts, Hardware};
 
 impl DiskTopic {
+    /// The state of this node's disks and hardware, for `status`.
     pub(crate) fn facts(&self, config: &Config, mirror: &MirrorStatus) -> DriveFacts {
         let me = self.base.cluster.local();
         let inventory = self.inventory.lock().told_by(me, config);
@@ -60,6 +61,8 @@ impl DiskTopic {
         }
     }
 
+    /// The daemon's last findings about the machine, with the current state of the network paths
+    /// and of the SSDs that hold fronts.
     fn current_hardware(&self, config: &Config) -> Hardware {
         let mut hardware = self.hardware.lock().clone();
         hardware.narrow_paths = self.base.cluster.transport().narrow_paths();

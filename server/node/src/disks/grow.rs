@@ -56,7 +56,8 @@ impl DiskTopic {
             .await
             .context(what)?;
 
-        // A label that was ahead may stem from a lineage that this node has given up.
+        // If the disk's label was larger than the configuration says, the new blocks may have data
+        // from a history that this node has given up. The node must then clear them.
         let is_clear = size.blocks <= info.blocks;
         let grow = PoolCommand::GrowDisk {
             disk,

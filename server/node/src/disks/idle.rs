@@ -37,6 +37,7 @@ pub(crate) type Activities = BTreeMap<(DiskId, DiskPart), Activity>;
 
 /// The activity that the node has seen on one device.
 pub(crate) struct Activity {
+    /// The number of requests that the device has answered.
     answers: u64,
     last_answer: Instant,
     /// The last answer, or the last probe that was due after it.
@@ -52,7 +53,9 @@ impl Activity {
         }
     }
 
-    /// Takes the device's counter. Returns true once in each interval without an answer.
+    /// Notes the device's count of answered requests, and returns whether a probe is due. That is
+    /// so once in each `interval` in which the count stands still, and never for an interval of
+    /// zero.
     fn take_turn(&mut self, answers: u64, now: Instant, interval: Duration) -> bool {
         if answers != self.answers {
             *self = Activity::new(answers, now);
@@ -66,7 +69,7 @@ impl Activity {
     }
 }
 
-/// Runs until the node stops.
+/// Probes the idle devices until the node stops.
 pub(crate) async fn run(topic: Weak<DiskTopic>, intervals: ProbeIntervals) {
     while let Some(topic) = topic.upgrade() {
         topic.probe_idle(intervals);
@@ -100,6 +103,8 @@ impl DiskTopic {
         paths.into_values().collect()
     }
 
+    /// Starts a probe of each device of this node that has been idle for its interval. A disk has
+    /// up to two devices: the one with its data (`Back`), and an SSD with its log (`Front`).
     fn probe_idle(self: &Arc<Self>, intervals: ProbeIntervals) {
         let config = self.base.config();
         self.activities
@@ -122,6 +127,7 @@ impl DiskTopic {
         }
     }
 
+    /// Whether a probe of one of a disk's devices is due. If so, the next interval begins.
     fn take_probe_turn(&self, disk: DiskId, part: DiskPart, interval: Duration) -> bool {
         let Some(answers) = self.base.mirror.answers_of(disk, part) else {
             return false;

@@ -26,6 +26,7 @@ impl DiskTopic {
         self.inventory.lock().ssd_of(uuid).cloned()
     }
 
+    /// Merges the inventory that another node has sent into this node's.
     pub(crate) fn hear_of_devices(&self, from: NodeId, told: &Inventory) {
         if from != self.base.cluster.local() && !told.is_empty() {
             let config = self.base.config();

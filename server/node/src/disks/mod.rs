@@ -71,7 +71,8 @@ impl DiskTopic {
         })
     }
 
-    /// Follows the configuration, and adds the devices that it lacks.
+    /// Starts the task that keeps the configuration in step with this node's disks, and adds the
+    /// devices that the configuration lacks.
     pub(crate) fn start(self: &Arc<Self>, new_devices: Vec<Device>) {
         let views = self.base.cluster.view();
         self.base.spawn(own::follow(Arc::downgrade(self), views));
@@ -80,6 +81,7 @@ impl DiskTopic {
         }
     }
 
+    /// Starts the probes of idle devices.
     pub(crate) fn keep_up(self: &Arc<Self>, intervals: ProbeIntervals) {
         self.base.spawn(idle::run(Arc::downgrade(self), intervals));
     }

@@ -55,8 +55,8 @@ pub struct Device {
 }
 
 impl DiskTopic {
-    /// Reports to the cluster that a disk of this node is not served, because epochs wait for every
-    /// disk that they count on.
+    /// Tells the cluster to continue without a disk that this node cannot open. Otherwise each
+    /// epoch would wait for that disk.
     async fn give_up(&self, disk: DiskId) {
         let text =
             format!("cannot open disk {disk} of this node: the cluster continues without it");
@@ -70,11 +70,11 @@ impl DiskTopic {
     async fn take_back(&self, readmit: Readmit) {
         let config = self.base.config();
         let me = self.base.cluster.local();
-        if !config
+        let has_excluded_disk = config
             .disks
             .values()
-            .any(|disk| disk.node == me && disk.is_out())
-        {
+            .any(|disk| disk.node == me && disk.is_out());
+        if !has_excluded_disk {
             return;
         }
 
@@ -84,14 +84,14 @@ impl DiskTopic {
             }
 
             let disk = status.disk;
-            let back = match config.disks.get(&disk).map(|d| d.health) {
+            let readmission = match config.disks.get(&disk).map(|info| info.health) {
                 Some(DiskHealth::Missing) => Command::DiskFound { disk },
                 Some(DiskHealth::Failed) if readmit == Readmit::MissingAndFailed => {
                     Command::DiskRestored { disk }
                 }
                 _ => continue,
             };
-            if let Err(e) = self.base.commit(back).await {
+            if let Err(e) = self.base.commit(readmission).await {
                 tracing::warn!(
                     "disk {disk} is present, but the cluster does not use it again: {e}"
                 );
@@ -122,8 +122,8 @@ impl DiskTopic {
         self.own.lock().insert(uuid, None);
         self.base.set_path_of_disk(uuid, name.clone());
 
-        // Before that, this node may know an old configuration, from before it had this disk or had
-        // joined.
+        // Until it is a member, this node may know an old configuration, from before it had this
+        // disk or had joined.
         let is_member = self.base.cluster.view().wait_for(|view| view.member).await;
         is_member.context(|| format!("disk {name}"))?;
         let applied = match disk_id(&self.base.config(), node, &uuid) {
@@ -174,7 +174,7 @@ impl DiskTopic {
         self.own.lock().entry(uuid).or_default();
     }
 
-    /// Forgets a disk that this node was about to serve.
+    /// Forgets a disk that this node was about to serve. A disk that it serves already stays.
     pub(super) fn disown(&self, uuid: &[u8; 16]) {
         self.intended_classes.lock().remove(uuid);
         self.own
@@ -239,13 +239,7 @@ impl DiskTopic {
             // The pool or the healing may have used the new disk already. The planner then finds
             // other places for the old disk's copies.
             let config = self.base.config();
-            let pooled = config
-                .mirrors
-                .values()
-                .filter(|mirror| config.limit_of(mirror.fs).is_some());
-            let mut copies = pooled.flat_map(|mirror| &mirror.members);
-            let has_stand_in = config.stand_ins.all().iter().any(|(_, disk)| *disk == new);
-            if !has_stand_in && copies.all(|copy| copy.disk != new) {
+            if !is_used_by_pool_or_healing(&config, new) {
                 return Err(refusal);
             }
 
@@ -283,22 +277,39 @@ impl DiskTopic {
     }
 }
 
+/// Whether a disk has a copy of a pooled file system, or a temporary copy that the healing has
+/// made.
+fn is_used_by_pool_or_healing(config: &Config, disk: DiskId) -> bool {
+    let pooled = config
+        .mirrors
+        .values()
+        .filter(|mirror| config.limit_of(mirror.fs).is_some());
+    let mut copies = pooled.flat_map(|mirror| &mirror.members);
+    let has_stand_in = config
+        .stand_ins
+        .all()
+        .iter()
+        .any(|(_, place)| *place == disk);
+    has_stand_in || copies.any(|copy| copy.disk == disk)
+}
+
 /// This node's disks that are in the configuration but no longer present. Writes go to all current
 /// copies, so an unserved disk would block them forever.
 fn missing(config: &Config, node: NodeId, own: &BTreeMap<[u8; 16], Option<DiskId>>) -> Vec<DiskId> {
     let here = config
         .disks
         .iter()
-        .filter(|(_, d)| d.node == node && !d.is_out() && !own.contains_key(&d.uuid));
+        .filter(|(_, disk)| disk.node == node && !disk.is_out() && !own.contains_key(&disk.uuid));
     here.map(|(id, _)| *id).collect()
 }
 
-/// Finds a node's disk by its identity. If the disk belongs to another node, adding it is refused.
+/// Finds a node's disk by the identity in its label. It does not find the disk of another node, and
+/// the cluster refuses to add such a disk again.
 pub(crate) fn disk_id(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
     config
         .disks
         .iter()
-        .find(|(_, d)| d.uuid == *uuid && d.node == node)
+        .find(|(_, disk)| disk.uuid == *uuid && disk.node == node)
         .map(|(id, _)| *id)
 }
 
@@ -308,9 +319,9 @@ pub(crate) async fn follow(weak: Weak<DiskTopic>, mut views: watch::Receiver<Arc
         return;
     }
 
-    // A restart gives failed disks another chance. A command from this node's last incarnation may
-    // arrive at any time. It can report again that a disk is missing, or adopt one that has moved
-    // on.
+    // Only the first round readmits failed disks: a restart gives them another chance. The later
+    // rounds are needed because a command from this node's last incarnation may arrive at any time.
+    // It can report again that a disk is missing, or adopt one that has moved on.
     let mut readmit = Readmit::MissingAndFailed;
     while let Some(topic) = weak.upgrade() {
         topic.base.note_membership();

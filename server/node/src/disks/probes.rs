@@ -28,8 +28,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
 /// The interval between two looks at the configuration and the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The disks that have the other current copies of a node's or a disk's data. Where there is no
-/// such copy, these are the failed disks that should have had one.
+/// The disks on which the cluster would rely if a node or a disk were absent: those with the other
+/// current copies of its mirrors. For a mirror without such a copy, it names the failed disks that
+/// should have had one.
 fn relied_on_without(config: &Config, absent: Drainee) -> VecSet<DiskId> {
     let mut disks = VecSet::new();
     for mirror in config.mirrors.values() {
@@ -65,6 +66,8 @@ impl DiskTopic {
         Ok([of_data?, of_saves].concat())
     }
 
+    /// Lets each node read its disks in the scope, and describes those that have not proved to
+    /// work. Before a stop or a drain, the scope has the disks on which the cluster will then rely.
     async fn probe_data_disks(self: &Arc<Self>, scope: &ProbeScope) -> Outcome<Vec<Problem>> {
         let config = self.base.config();
         let without = |absent| relied_on_without(&config, absent);
@@ -73,7 +76,8 @@ impl DiskTopic {
             ProbeScope::Stop => without(Drainee::Node(self.base.cluster.local())),
             ProbeScope::Drain(DrainTarget::Disk(disk)) => without(Drainee::Disk(DiskId(*disk))),
             ProbeScope::Drain(DrainTarget::Node(name)) => {
-                without(Drainee::Node(find_node(&config, name)?.0))
+                let (node, _) = find_node(&config, name)?;
+                without(Drainee::Node(node))
             }
         };
 
@@ -115,6 +119,8 @@ impl DiskTopic {
         }
     }
 
+    /// Asks a node to read these disks, until each one works or is out of service, or the time is
+    /// up. Returns those that have not proved to work, each with the reason.
     async fn doubts_on(
         self: Arc<Self>,
         node: NodeId,
@@ -154,6 +160,7 @@ impl DiskTopic {
             .collect()
     }
 
+    /// Whether a disk is out of service, or no longer in the cluster.
     fn is_out(&self, disk: DiskId) -> bool {
         self.base
             .config()
@@ -162,7 +169,8 @@ impl DiskTopic {
             .is_none_or(|disk| disk.is_out())
     }
 
-    /// Reads those of these disks that this node has, all at once.
+    /// Reads those of these disks that this node has, all at once, and replies with the working
+    /// ones. An empty list asks for a trial write to the system disk instead.
     pub(crate) async fn answer_probe(self: Arc<Self>, disks: Vec<DiskId>) -> ProbeReply {
         if disks.is_empty() {
             return self.health.answer_trial().await;
@@ -181,6 +189,7 @@ impl DiskTopic {
         }
     }
 
+    /// Reads a disk, and returns its id if it works and answers in time.
     async fn if_working(self: Arc<Self>, disk: DiskId) -> Option<DiskId> {
         let works = self.base.mirror.probe_fully(disk);
         tokio::select! {

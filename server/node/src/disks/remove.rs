@@ -87,16 +87,19 @@ impl DiskTopic {
                 accept_loss: false,
             }
         };
-        let Some(made) = self.redundancy.change(command, how, answers).await? else {
+        let Some(changed_mirrors) = self.redundancy.change(command, how, answers).await? else {
             return Ok("nothing was changed".into());
         };
 
-        self.redundancy.follow(&made, answers, |_| true).await;
+        self.redundancy
+            .follow(&changed_mirrors, answers, |_| true)
+            .await;
         Ok(format!(
             "{name} is no longer a node of this cluster; its name and address are free"
         ))
     }
 
+    /// Removes a node that is up, and waits until its copies have moved to the others.
     async fn empty_and_remove_node(
         &self,
         id: NodeId,
@@ -117,14 +120,14 @@ impl DiskTopic {
         let is_me = id == self.base.cluster.local();
         // If this node itself leaves, its daemon exits when its disks are empty.
         let has_left =
-            |config: &Config| !config.nodes.contains_key(&id) || is_me && !config.has_copies(id);
-        let leaves = |config: &Config| config.nodes.get(&id).is_none_or(|node| node.leaving);
+            |config: &Config| !config.nodes.contains_key(&id) || (is_me && !config.has_copies(id));
+        let is_leaving = |config: &Config| config.nodes.get(&id).is_none_or(|node| node.leaving);
         self.redundancy
             .follow_exit(
                 Drainee::Node(id),
                 &format!("the removal of {name}"),
                 answers,
-                leaves,
+                is_leaving,
                 has_left,
             )
             .await?;
@@ -134,6 +137,7 @@ impl DiskTopic {
         ))
     }
 
+    /// Fails if the node of this name has a file system mounted.
     async fn require_no_mounts_on(&self, name: &str, how: How) -> Outcome<()> {
         let mounted = self.mounts.mounted(|node, _| node == name).await?;
         if !mounted.is_empty() {
@@ -171,7 +175,8 @@ impl DiskTopic {
         let _ = answers.send(Answer::Note { text }).await;
     }
 
-    /// Moves all copies off a disk, and removes it.
+    /// Moves all copies off a disk, and removes it. With `how.cancel`, the disk stays instead. With
+    /// `how.accept_loss`, an unreachable disk goes even if it has writes that no other disk has.
     pub async fn disk_remove(
         self: &Arc<Self>,
         disk: DiskId,
@@ -224,10 +229,12 @@ impl DiskTopic {
         self.base.until_member().await?;
         let command = planner::accepted_loss(&self.base.config(), Drainee::Disk(disk))
             .map_err(Failure::new)?;
-        let Some(made) = self.redundancy.change(command, how, answers).await? else {
+        let Some(changed_mirrors) = self.redundancy.change(command, how, answers).await? else {
             return Ok("nothing was changed".into());
         };
-        self.redundancy.follow(&made, answers, |_| true).await;
+        self.redundancy
+            .follow(&changed_mirrors, answers, |_| true)
+            .await;
         Ok(format!(
             "{disk} is no longer a disk of this cluster; check the files as 'pulsar status' \
              says, and run 'pulsar disk add PATH', with --front SSD if {disk} had a front"

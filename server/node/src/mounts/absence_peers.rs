@@ -30,7 +30,8 @@ fn peers(config: &Config, me: NodeId, epoch: Epoch) -> Vec<NodeId> {
 type GrantAnswers = VecMap<NodeId, Option<Vec<Grant>>>;
 
 impl MountTopic {
-    /// Asks until all peers have answered, or one is down.
+    /// Repeats a question until all other nodes that have been members after `epoch` have answered.
+    /// Returns `None` if one of them is down and has not answered.
     async fn ask_peers<R: Reply<About: Clone>>(
         &self,
         epoch: Epoch,
@@ -56,10 +57,11 @@ impl MountTopic {
         Some(answers.into_values().collect())
     }
 
-    /// Asks for the grants after an epoch, until all peers have answered, or one cannot tell.
-    /// Returns whether all have answered.
+    /// Asks the peers which locks they have granted after an epoch, and adds their replies to
+    /// `answers`. It waits for peers that are down or starting, unless one has replied that it
+    /// cannot tell. Returns whether all have answered.
     async fn collect_grants(&self, epoch: Epoch, answers: &mut GrantAnswers) -> bool {
-        let mut has_told = false;
+        let mut has_announced_wait = false;
         for round in 0.. {
             let config = self.base.config();
             let mut missing = peers(&config, self.base.cluster.local(), epoch);
@@ -75,7 +77,8 @@ impl MountTopic {
                 missing.into_iter().partition(|node| config.nodes[node].up);
             if let Some(&node) = down.first() {
                 self.health.note_awaited_peer(node);
-                if !std::mem::replace(&mut has_told, true) {
+                if !has_announced_wait {
+                    has_announced_wait = true;
                     self.base
                         .events
                         .add(Kind::LetIn, false, self.health.wait_for_peer(node).what);
@@ -119,7 +122,8 @@ impl MountTopic {
         granted
     }
 
-    /// Waits until all peers answer, unless one has exited, and so has forgotten its uses.
+    /// Waits until all peers answer, or this node's patience ends. It also stops when a peer's
+    /// daemon has exited, because that peer has forgotten what it has used.
     async fn wait_for_silent(&self, epoch: Epoch) {
         let has_one_exited = || {
             let config = self.base.config();
@@ -138,7 +142,8 @@ impl MountTopic {
         }
     }
 
-    /// This node's answer as a peer.
+    /// Tells a returning node which locks this node has granted after an epoch. Before its first
+    /// epoch it replies that it is starting, and is asked again.
     pub(crate) fn own_grants_after(&self, epoch: Epoch) -> GrantsReply {
         let is_starting = self.base.locks.epoch() == Epoch(0);
         let mut reply = GrantsReply::new(self.base.locks.grants_after(epoch));
@@ -155,12 +160,14 @@ impl MountTopic {
 }
 
 /// A node, as its shared disk sees it.
-pub(crate) struct AbsencePeers(pub(crate) Weak<MountTopic>);
+pub(crate) struct AbsencePeers {
+    pub(crate) topic: Weak<MountTopic>,
+}
 
 impl sld::AbsencePeers for AbsencePeers {
     fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Granted> {
         Box::pin(async move {
-            match self.0.upgrade() {
+            match self.topic.upgrade() {
                 Some(topic) => topic.grants_after(epoch).await,
                 None => Granted::default(),
             }
@@ -169,7 +176,7 @@ impl sld::AbsencePeers for AbsencePeers {
 
     fn wait_for_silent(&self, epoch: Epoch) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Some(topic) = self.0.upgrade() {
+            if let Some(topic) = self.topic.upgrade() {
                 topic.wait_for_silent(epoch).await;
             }
         })
@@ -177,7 +184,7 @@ impl sld::AbsencePeers for AbsencePeers {
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {
         Box::pin(async move {
-            let topic = self.0.upgrade()?;
+            let topic = self.topic.upgrade()?;
             let epoch = question.epoch;
 
             topic
@@ -190,16 +197,19 @@ impl sld::AbsencePeers for AbsencePeers {
     }
 
     fn returned(&self, report: Return) {
-        if let Some(topic) = self.0.upgrade().filter(|_| report != Return::default()) {
-            topic.base.events.add(
-                Kind::LetIn,
-                report.dropped + report.lost_locks > 0,
-                describe(&report),
-            );
+        if let Some(topic) = self.topic.upgrade()
+            && report != Return::default()
+        {
+            let has_losses = report.dropped + report.lost_locks > 0;
+            topic
+                .base
+                .events
+                .add(Kind::LetIn, has_losses, describe(&report));
         }
     }
 }
 
+/// Says which changes and locks this node has kept over an absence, and which it has lost.
 fn describe(report: &Return) -> String {
     let part = |changed, locked| {
         format!("the unwritten changes of {changed} file(s) and the locks on {locked} file(s)")

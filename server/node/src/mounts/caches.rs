@@ -47,18 +47,21 @@ impl MountTopic {
     }
 }
 
-/// The limit for each of some caches, whose current sizes are in ascending order.
+/// The limit for each cache, by the three stages in this module's description. `sizes` has the
+/// current sizes of the caches in ascending order.
 fn limit_for(memory: Memory, usual_bytes: usize, sizes: &[usize]) -> usize {
     let cached: usize = sizes.iter().sum();
-    let unclaimed = memory.available_bytes.saturating_add(cached);
+    let usable = memory.available_bytes.saturating_add(cached);
 
-    let part = memory.total_bytes / IDLE_PARTS;
-    let idle = unclaimed.saturating_sub(part).min(part);
+    // The caches may take a tenth of the machine, as long as another tenth stays available.
+    let tenth = memory.total_bytes / IDLE_PARTS;
+    let idle = usable.saturating_sub(tenth).min(tenth);
     let grown = fair_limit(idle, sizes).min(CACHE_BYTES_MAX);
     let wanted = grown.max(usual_bytes);
 
-    let last = LAST_BYTES.min(memory.total_bytes / LAST_PARTS);
-    let possible = fair_limit(unclaimed.saturating_sub(last), sizes);
+    // They shrink before they would take the last of the memory.
+    let kept_free = LAST_BYTES.min(memory.total_bytes / LAST_PARTS);
+    let possible = fair_limit(usable.saturating_sub(kept_free), sizes);
     wanted.min(possible.max(CACHE_BYTES_MIN))
 }
 

@@ -9,6 +9,8 @@ use cluster::config::{Command, Config, EventPeriod, PoolCommand};
 use failure::Outcome;
 
 impl MountTopic {
+    /// Sets whether inotify reports the changes of other nodes in a file system, and waits until
+    /// all nodes follow that setting.
     pub(crate) async fn set_events(
         &self,
         fs: FsId,
@@ -36,10 +38,12 @@ impl MountTopic {
         })
     }
 
-    /// Returns when this node follows the setting of this period, or a later one.
+    /// Waits until this node's configuration has the events setting of `period` or a later one, and
+    /// then applies it. Each period lasts from one change of the setting to the next.
     pub(crate) async fn enter_event_period(&self, fs: FsId, period: EventPeriod) {
         let is_known = |config: &Config| {
-            let is_deleted = fs.0 < config.next.fs && !config.filesystems.contains_key(&fs);
+            let was_created = fs.0 < config.next.fs;
+            let is_deleted = was_created && !config.filesystems.contains_key(&fs);
             is_deleted || config.event_period(fs) >= period
         };
         let mut views = self.base.cluster.view();

@@ -59,7 +59,8 @@ impl Drop for BeginningMount {
 }
 
 impl MountPromises {
-    /// Lets a mount begin, or returns the revision that must end first.
+    /// Lets a mount begin. If this node has promised not to mount the file system, it returns the
+    /// revision that must end first.
     fn enter(self: &Arc<Self>, config: &Config, fs: FsId) -> Result<BeginningMount, Revision> {
         let mut entries = self.entries.lock();
         let entry = entries.entry(fs).or_default();
@@ -77,7 +78,8 @@ impl MountPromises {
         })
     }
 
-    /// Returns the mounts of a file system. An empty list is the promise.
+    /// Returns the mount points of a file system on this node, or `None` if it cannot tell yet. If
+    /// the list is empty, the node thereby promises to begin no mount until `revision` has ended.
     pub(crate) fn promise(
         &self,
         config: &Config,
@@ -113,6 +115,7 @@ impl MountTopic {
                 Err(revision) => revision,
             };
 
+            // A release of no mirrors only begins a new revision, which ends all promises.
             let mirrors = VecSet::new();
             self.base
                 .commit(Command::Pool(PoolCommand::Release { revision, mirrors }))
@@ -141,6 +144,7 @@ impl MountTopic {
         for _ in 0..ATTEMPTS_MAX {
             let mut promised = self.collect_unmounted(fs, name).await;
             if promised.is_err() {
+                // A daemon may not have heard of a recent `umount` yet.
                 tokio::time::sleep(UNMOUNT_LAG).await;
                 promised = self.collect_unmounted(fs, name).await;
             }

@@ -40,6 +40,7 @@ pub struct ClusterMount {
 }
 
 impl MountTopic {
+    /// Fails if any running node has mounted a file system or one of its snapshots.
     pub(crate) async fn require_unmounted(&self, name: &str) -> Outcome<()> {
         let mounted = self.mounted(|_, fs| fs == name).await?;
         if !mounted.is_empty() {
@@ -79,8 +80,9 @@ impl MountTopic {
         found
     }
 
-    /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails
-    /// if a node that is up does not answer.
+    /// Lists the mounts that `is_meant` selects by the names of their node and file system, each as
+    /// "DIR (NODE)". While it finds some, it asks again for a few seconds, because a daemon hears
+    /// of an `umount` late. Fails if a node that is up does not answer.
     pub(crate) async fn mounted(
         &self,
         is_meant: impl Fn(&str, &str) -> bool,
@@ -94,6 +96,8 @@ impl MountTopic {
         self.mounted_now(&is_meant).await
     }
 
+    /// Like `mounted`, but asks only once. The mount of a snapshot (`NAME@SNAPSHOT`) counts as one
+    /// of its file system.
     async fn mounted_now(&self, is_meant: impl Fn(&str, &str) -> bool) -> Outcome<Vec<String>> {
         let mut found = Vec::new();
         for (node, facts) in self.base.ask_all::<NodeFacts>(()).await {
@@ -115,7 +119,8 @@ impl MountTopic {
         Ok(found)
     }
 
-    /// The mounts of the nodes that answer.
+    /// The mount points of all nodes that answer quickly, including the mounts of single
+    /// directories. Outside the majority, it lists only those of this node.
     pub async fn mounts_of_all(&self) -> Vec<ClusterMount> {
         let config = self.base.config();
         let me = self.base.cluster.local();

@@ -19,7 +19,8 @@ const DATABASE_WAITS_MAX: usize = 16;
 /// The timeout for finding all paths. A directory may be out of reach.
 const PATHS_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A mere open takes the right to lock a directory, so that must not look like a program's lock.
+/// The name under which reports show the kind of a lock. Merely opening a directory takes the right
+/// to lock it, and that must not look like a program's `flock`.
 fn call_of(lock: &LockUse) -> &'static str {
     match lock.target.space {
         LockSpace::Flock if lock.range == LockRange::OF_DIRECTORY => "directory",
@@ -29,12 +30,15 @@ fn call_of(lock: &LockUse) -> &'static str {
 }
 
 impl MountTopic {
+    /// Describes a lock of this node without its path. Returns `None` unless it is on an inode of a
+    /// known file system.
     fn describe_lock(&self, config: &Config, lock: &LockUse) -> Option<Lock> {
         let ObjectId::Inode(inode) = lock.target.object else {
             return None;
         };
 
         let is_flock = lock.target.space == LockSpace::Flock;
+        let has_end = !is_flock && lock.range.end != u64::MAX;
         Some(Lock {
             fs: self.fs_name_of(Ino(inode))?,
             inode: config.inode_number(inode),
@@ -51,7 +55,7 @@ impl MountTopic {
             call: call_of(lock).into(),
             exclusive: lock.kind == LockKind::Write,
             start: lock.range.start,
-            end: (!is_flock && lock.range.end != u64::MAX).then_some(lock.range.end),
+            end: has_end.then_some(lock.range.end),
         })
     }
 
@@ -68,7 +72,8 @@ impl MountTopic {
         }
     }
 
-    /// The locks of all nodes that are up.
+    /// The locks of all nodes that are up, with the paths that it finds in time. Within a file,
+    /// held locks come before awaited ones, and older ones first.
     pub async fn all_locks(&self) -> LockReport {
         let mut report = LockReport {
             schema_version: SCHEMA_VERSION,
@@ -115,7 +120,7 @@ impl MountTopic {
             .collect()
     }
 
-    /// Adds the paths that it finds in time.
+    /// Fills in the paths of the awaited databases, as far as it finds them within `limit`.
     pub(crate) async fn name_databases(&self, waits: &mut [DatabaseWait], limit: Duration) {
         let name_files = async {
             for wait in waits {
@@ -125,6 +130,7 @@ impl MountTopic {
         let _ = tokio::time::timeout(limit, name_files).await;
     }
 
+    /// The printable path of a lock's file, if it can be found.
     async fn locked_path(&self, lock: &Lock) -> Option<String> {
         let (_, fs) = self.filesystem(&lock.fs).await.ok()?;
         let ino = fs.inode_with(lock.inode);

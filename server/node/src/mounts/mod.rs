@@ -68,9 +68,13 @@ impl MountTopic {
 
     /// The other nodes, as the shared disk asks them after an absence.
     pub(crate) fn absence_peers(self: &Arc<Self>) -> Box<dyn sld::AbsencePeers> {
-        Box::new(AbsencePeers(Arc::downgrade(self)))
+        Box::new(AbsencePeers {
+            topic: Arc::downgrade(self),
+        })
     }
 
+    /// Starts the background tasks that serve the feeds of changes, and tell the leader whether
+    /// this node has mounts.
     pub(crate) fn start(self: &Arc<Self>) {
         self.base.spawn(self.base.feeds.clone().serve());
         self.base
@@ -86,7 +90,8 @@ impl MountTopic {
         }
     }
 
-    /// How long the kernel may cache a reply that is sent now. Never longer than the node lease.
+    /// Returns a function that says how long the kernel may cache a reply that is sent now. That
+    /// time never exceeds the node's lease.
     pub fn lifetime(&self) -> Arc<dyn Fn() -> Duration + Send + Sync> {
         let cluster = self.base.cluster.clone();
         Arc::new(move || cluster.lease_until().since(cluster.now()).min(LIFETIME_MAX))

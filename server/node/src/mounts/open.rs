@@ -83,7 +83,7 @@ impl MountTopic {
         Err(no_such_filesystem(&self.base.config(), name))
     }
 
-    /// Mounts a file system, and connects it to the other nodes.
+    /// Opens a file system, connects it to the other nodes, and starts its prefetching.
     async fn open_first_time(&self, id: FsId) -> fs::Result<Arc<FileSystem>> {
         let base = &self.base;
         let mount = || {
@@ -121,6 +121,7 @@ impl MountTopic {
         Ok((id, Arc::new(fs.until_revert())))
     }
 
+    /// The file systems that are open on this node.
     pub(crate) fn opened(&self) -> Vec<Arc<FileSystem>> {
         self.open
             .lock()
@@ -170,7 +171,8 @@ impl MountTopic {
     pub async fn sync(&self) -> Outcome<()> {
         let mut synced = Ok(());
         for fs in self.opened() {
-            synced = synced.and(fs.disk().flush(&[FlushTarget::All]).await);
+            let flushed = fs.disk().flush(&[FlushTarget::All]).await;
+            synced = synced.and(flushed);
         }
         synced.context(|| "cannot flush all data".into())
     }
@@ -187,7 +189,8 @@ impl MountTopic {
             .collect()
     }
 
-    /// Call this at the start of shutdown, before the daemon stops serving its mounts.
+    /// Makes the flushes that other nodes ask for wait until this node's programs have stopped
+    /// writing. Call this at the start of shutdown, before the daemon stops serving its mounts.
     pub fn begin_end(&self) {
         self.ending.send_replace(true);
     }

@@ -22,7 +22,8 @@ impl MountTopic {
         }
     }
 
-    /// Passes an order to all other nodes. The result has an entry for each of them.
+    /// Asks all other nodes for their busiest programs. A node that is down or silent gets an entry
+    /// that says so.
     pub async fn programs_of_others(&self, order: ProgramOrder) -> Vec<NodePrograms> {
         let config = self.base.config();
         let me = self.base.cluster.local();

@@ -14,11 +14,9 @@ impl RedundancyTopic {
     pub async fn balance(&self, action: TaskAction) -> Outcome<()> {
         self.base.until_member().await?;
         if action != TaskAction::Status {
-            self.base
-                .propose(Command::Pool(PoolCommand::StopBalance(
-                    action == TaskAction::Stop,
-                )))
-                .await?;
+            let is_stopped = action == TaskAction::Stop;
+            let command = Command::Pool(PoolCommand::StopBalance(is_stopped));
+            self.base.propose(command).await?;
         }
         Ok(())
     }
@@ -56,6 +54,8 @@ fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
 /// Describes the moves that the balancing has yet to make. This takes long in a large cluster.
 pub fn describe_balance(mut config: Config) -> String {
     let balanced = planner::balanced(&config);
+
+    // A copy that is still being filled counts as a move that has yet to happen.
     for mirror in config.mirrors.values_mut() {
         mirror
             .members

@@ -28,26 +28,29 @@ const REPORT_TIME_MAX: Duration = Duration::from_secs(3);
 /// `end` is the configuration after all moves.
 fn class_moves(before: &Config, end: &Config) -> Vec<String> {
     let mut lines = Vec::new();
+
+    // This configuration has the new classes, but no copy has moved yet.
     let mut unmoved = before.clone();
     unmoved.classes = end.classes.clone();
-    let earlier = before.misplaced_blocks();
-    let at_first = unmoved.misplaced_blocks();
-    let at_last = end.misplaced_blocks();
+    let misplaced_before = before.misplaced_blocks();
+    let misplaced_unmoved = unmoved.misplaced_blocks();
+    let misplaced_at_end = end.misplaced_blocks();
 
     for part in end.filesystems.keys().flat_map(|fs| end.parts_of(*fs)) {
         let Some(class) = end.class_for(part) else {
             continue;
         };
         let name = part_name(end, part);
-        let [earlier, at_first, at_last] =
-            [&earlier, &at_first, &at_last].map(|blocks| blocks.get(&part).copied().unwrap_or(0));
+        let before_change = misplaced_before.get(&part).copied().unwrap_or(0);
+        let before_moves = misplaced_unmoved.get(&part).copied().unwrap_or(0);
+        let after_moves = misplaced_at_end.get(&part).copied().unwrap_or(0);
 
-        if at_first > at_last && before.classes != end.classes {
-            let size = human((at_first - at_last) * BLOCK);
+        if before_moves > after_moves && before.classes != end.classes {
+            let size = human((before_moves - after_moves) * BLOCK);
             lines.push(format!("{name}: {size} of copies move to class {class}"));
         }
-        if at_last > earlier {
-            let size = human(at_last * BLOCK);
+        if after_moves > before_change {
+            let size = human(after_moves * BLOCK);
             lines.push(format!(
                 "{name}: {size} of copies will lie outside class {class}, until it has room for them"
             ));
@@ -120,9 +123,10 @@ impl RedundancyTopic {
         Ok(Some(mirrors))
     }
 
-    /// Proposes the steps that `plan` finds, and plans again if another change has come first. The
-    /// cluster also refuses the repetition of a command whose reply got lost, so only `is_done` can
-    /// tell the result.
+    /// Proposes the command that `plan` makes, and plans again if another change has come first.
+    ///
+    /// The cluster also refuses the repetition of a command whose reply got lost. So a refusal
+    /// counts as success if `is_done` holds.
     pub(crate) async fn carry_out(
         &self,
         plan: impl Fn(&Config) -> Outcome<Command>,

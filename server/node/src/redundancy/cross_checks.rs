@@ -1,6 +1,9 @@
 //! Lets the leader compare the copies of a mirror before the planner drops one of them, and once
 //! after the upgrade from a release that could leave holes.
 //!
+//! A *drop* is the removal of a copy from its mirror. A *hole* is a block that a copy lacks without
+//! saying so. A *stand-in* is a temporary copy that the healing makes in place of an absent one.
+//!
 //! Invariants:
 //! - A readable copy goes only after the staying ones have got each of its intact blocks.
 //! - If blocks are lost, no readable copy goes while an absent one may have them. The going copy's
@@ -63,8 +66,9 @@ impl Job {
             && ours.iter().any(|disk| theirs.contains(disk))
     }
 
-    /// Whether the files with the lost blocks that it has found are restored or removed by now.
-    fn has_outlived_its_losses(&self, config: &Config, mirror: MirrorId) -> bool {
+    /// Whether the check has found lost blocks that the cluster no longer lists, because their
+    /// files have been restored or removed.
+    fn are_losses_resolved(&self, config: &Config, mirror: MirrorId) -> bool {
         matches!(self.stage, Stage::Finished { damage, .. } if damage.lost_blocks > 0)
             && self.has_finished_for(CHECK_AGAIN_AFTER)
             && !has_listed_losses(config, mirror)
@@ -75,7 +79,8 @@ impl Job {
         matches!(self.stage, Stage::Finished { damage, .. } if damage.unreadable_blocks > 0)
     }
 
-    /// The staying disk, if its unreadable blocks hold up the drop of a regular copy.
+    /// The disks of the staying copies, if they have unreadable blocks and so hold up the removal
+    /// of a regular copy. Otherwise the list is empty.
     fn worn_disks(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
         let CrossCheck::BeforeDrop { going, .. } = &self.reason else {
             return Vec::new();
@@ -91,7 +96,7 @@ impl Job {
     fn is_outdated(&self, config: &Config, mirror: MirrorId) -> bool {
         let may_read_again =
             self.has_unreadable_blocks() && self.has_finished_for(RETRY_WORN_AFTER);
-        may_read_again || self.has_outlived_its_losses(config, mirror)
+        may_read_again || self.are_losses_resolved(config, mirror)
     }
 
     fn has_finished_for(&self, time: Duration) -> bool {
@@ -146,22 +151,26 @@ impl CrossChecks {
         }
     }
 
-    /// Remembers what later configurations no longer show. Each node does that, because it may
-    /// become the leader.
+    /// Notes which leaving disks have served since they began to leave, and which copies a move has
+    /// just filled. Later configurations no longer show either. Each node calls this, because it
+    /// may become the leader.
     pub(super) fn observe(&mut self, config: &Config) {
         let mut alive = VecSet::from_iter(config.disks.keys().copied());
         alive.retain(|disk| config.serves(*disk) || self.leaving_alive.contains(disk));
         alive.retain(|disk| !config.stays(*disk));
         self.leaving_alive = alive;
 
-        let before = std::mem::take(&mut self.fresh);
+        let fresh_before = std::mem::take(&mut self.fresh);
         for (id, info) in &config.mirrors {
             let fs = config.filesystems.get(&info.fs);
-            if fs.is_some_and(|fs| info.members.len() <= fs.copies.into()) {
+            let has_no_extra_copy = fs.is_some_and(|fs| info.members.len() <= fs.copies.into());
+            if has_no_extra_copy {
                 continue;
             }
             for copy in &info.members {
-                if config.background.is_new(*id, copy.disk) || before.contains(&(*id, copy.disk)) {
+                if config.background.is_new(*id, copy.disk)
+                    || fresh_before.contains(&(*id, copy.disk))
+                {
                     self.fresh.insert((*id, copy.disk));
                 }
             }
@@ -178,7 +187,9 @@ impl CrossChecks {
         may_return && config.rollbacks.is_filled(mirror, disk)
     }
 
-    /// The disks whose outdated copies may have the lost blocks of a mirror that is checked.
+    /// The disks that a mirror's finished check must wait for, because their outdated copies may
+    /// have blocks that the current copies have lost. The list is empty while the check is
+    /// unfinished.
     fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
         let job = &self.jobs[&mirror];
         let Stage::Finished { damage, .. } = job.stage else {
@@ -220,7 +231,8 @@ impl CrossChecks {
         self.jobs.clear();
     }
 
-    /// Starts the checks that a plan needs, and ends those that are outdated.
+    /// Starts the checks that a plan needs, and ends those that are outdated. A check stays in the
+    /// queue while it would compete with a running one for a disk.
     pub(super) fn update(&mut self, mirror: &Arc<Mirror>, config: &Config, plan: Option<&Command>) {
         let wanted = self.wanted(config, plan);
         self.jobs.retain(|id, job| {
@@ -253,24 +265,27 @@ impl CrossChecks {
         jobs.map(|(id, _)| *id).collect()
     }
 
+    /// The check that each mirror needs: before the plan removes one of its copies, or else because
+    /// its copies may lack blocks. It leaves out mirrors whose current copies are not all in
+    /// service.
     fn wanted(&self, config: &Config, plan: Option<&Command>) -> VecMap<MirrorId, CrossCheck> {
-        let mut drops = VecMap::<MirrorId, Vec<DiskId>>::new();
+        let mut going_disks = VecMap::<MirrorId, Vec<DiskId>>::new();
         if let Some(Command::Pool(PoolCommand::Steps(_, steps))) = plan {
             for step in steps {
                 if let PlanStep::DropCopy(mirror, disk) = *step
                     && self.may_have_blocks(config, mirror, disk)
                 {
-                    drops.entry(mirror).or_default().push(disk);
+                    going_disks.entry(mirror).or_default().push(disk);
                 }
             }
         }
 
         let unchecked = config.unchecked_mirrors.iter();
         let mut wanted = VecMap::from_iter(unchecked.map(|id| (*id, CrossCheck::ForHoles)));
-        for (id, going) in drops {
-            // One bad sector on a last copy costs a file. A resync has just checked the contents of
-            // a fresh copy, but nothing has read those of the survivor of `copies=1`. The
-            // copy beside a stand-in may have been fresh for months.
+        for (id, going) in going_disks {
+            // If only one copy stays, one bad sector on it costs a file, so the check reads its
+            // contents. It skips a copy that a resync has just filled, unless the mirror has a
+            // stand-in: that resync may then have been months ago.
             let reads_contents = match staying(&config.mirrors[&id], &going)[..] {
                 [last] => !self.fresh.contains(&(id, last)) || config.stand_ins.has_any_for(id),
                 _ => false,
@@ -292,6 +307,7 @@ impl CrossChecks {
         wanted
     }
 
+    /// Starts the task that compares a mirror's copies region by region, and adds up the damage.
     fn start(&mut self, mirror: Arc<Mirror>, id: MirrorId) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
@@ -321,7 +337,8 @@ impl CrossChecks {
         }));
     }
 
-    /// Waits until a check has finished.
+    /// Waits until a check has finished, and records its result. If no check runs, it never
+    /// returns.
     pub(super) async fn next_result(&mut self) {
         while let Some(ended) = self.tasks.join_next_with_id().await {
             let Ok((task, Some(damage))) = ended else {
@@ -338,7 +355,8 @@ impl CrossChecks {
         std::future::pending().await
     }
 
-    /// The mirrors whose checks of one kind have passed, once no further result is worth the wait.
+    /// The mirrors whose checks of one kind have passed. While further checks of that kind run, it
+    /// holds the results back for up to [`GATHER_MAX`], so that one command can cover them all.
     fn passed(&self, config: &Config, is_kind: fn(&CrossCheck) -> bool) -> VecSet<MirrorId> {
         let passed =
             self.mirrors_with(|id, job| is_kind(&job.reason) && self.has_passed(config, id));
@@ -352,7 +370,8 @@ impl CrossChecks {
         passed
     }
 
-    /// The part of a plan that the cluster may carry out now.
+    /// The steps of a plan that the cluster may carry out now, or `None` if there are none. A copy
+    /// that may have blocks is removed only after its mirror's check has passed.
     pub(super) fn allowed(&self, config: &Config, plan: &Command) -> Option<Command> {
         let Command::Pool(PoolCommand::Steps(revision, all)) = plan else {
             return Some(plan.clone());
@@ -366,12 +385,14 @@ impl CrossChecks {
             }
             _ => true,
         });
-        if steps.len() < all.len() {
-            // The plan's moves count on its drops. The copies that mirrors lack do not.
+        let holds_drops_back = steps.len() < all.len();
+        if holds_drops_back {
+            // The plan's moves rely on its removals, so they wait too. Missing copies do not.
             steps.retain(|step| !matches!(step, PlanStep::AddCopy { from: Some(_), .. }));
         }
 
-        // Writers wait for a reclaimed stand-in. As a regular copy, it no longer counts as space.
+        // A stand-in must stay if the staying copy has unreadable blocks. Writers would wait for
+        // its space in vain, so it becomes a regular copy, which does not count as free space.
         for step in &mut steps {
             if let PlanStep::DropCopy(id, disk) = *step
                 && config.stand_ins.contains(id, disk)
@@ -384,20 +405,22 @@ impl CrossChecks {
         (!steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(*revision, steps)))
     }
 
-    /// Whether there are drops, and all of them wait for absent or worn disks. That can take weeks.
+    /// Whether copies are to be removed, and each removal waits for a disk that is absent or has
+    /// unreadable blocks. That can take weeks.
     pub(super) fn all_drops_wait(&self, config: &Config) -> bool {
         let drops = self.pending_drops(config);
         let waits = |drop: &PendingDrop| !drop.awaited.is_empty() || !drop.worn.is_empty();
         !drops.is_empty() && drops.iter().all(waits)
     }
 
-    /// The command that records the mirrors without holes, if there are new ones.
+    /// The command that records the mirrors whose search for missing blocks has passed, if there
+    /// are any.
     pub(super) fn holes_filled(&self, config: &Config) -> Option<Command> {
         let passed = self.passed(config, |reason| *reason == CrossCheck::ForHoles);
         (!passed.is_empty()).then_some(Command::Pool(PoolCommand::HolesFilled(passed)))
     }
 
-    /// Describes the drops that wait, for commands and for `status`.
+    /// Describes the copies that wait for their removal, for commands and for `status`.
     pub(super) fn pending_drops(&self, config: &Config) -> Vec<PendingDrop> {
         let mut pending = Vec::new();
         for (id, job) in &self.jobs {

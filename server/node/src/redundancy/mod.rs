@@ -61,6 +61,7 @@ impl RedundancyTopic {
         })
     }
 
+    /// Starts the background tasks that follow the planner and heal absent copies.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.base.spawn(self.clone().follow_plans());
         self.base.spawn(self.clone().count_absences());
@@ -72,6 +73,7 @@ impl RedundancyTopic {
         self.base.spawn(scrub::run(self.clone(), days));
     }
 
+    /// The state of this node's resyncs, removals of copies and healing, for `status`.
     pub(crate) fn facts(&self, config: &Config, mirror: &MirrorStatus) -> RedundancyFacts {
         let mut resync = Vec::new();
         for disk in &mirror.disks {

@@ -22,7 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const STANDSTILL: Duration = Duration::from_secs(5);
 
 /// The copies of some mirrors that are in sync.
-fn current(config: &Config, mirrors: &VecSet<MirrorId>) -> BTreeSet<Copy> {
+fn in_sync_copies(config: &Config, mirrors: &VecSet<MirrorId>) -> BTreeSet<Copy> {
     let mut copies = BTreeSet::new();
     for id in mirrors {
         let Some(mirror) = config.mirrors.get(id) else {
@@ -50,7 +50,8 @@ impl CopyProgress {
         self.sizes.values().sum()
     }
 
-    /// `end` is the configuration after all moves.
+    /// Returns the next progress report, which compares the copies that are in sync now with those
+    /// of `end`, the configuration after all moves.
     fn update(
         &mut self,
         config: &Config,
@@ -58,19 +59,19 @@ impl CopyProgress {
         mirrors: &VecSet<MirrorId>,
         work: &RedundancyFacts,
     ) -> Answer {
-        let finished = current(config, mirrors);
-        let left = &current(end, mirrors) - &finished;
+        let finished = in_sync_copies(config, mirrors);
+        let unfinished = &in_sync_copies(end, mirrors) - &finished;
 
         // A later plan may choose other places than the first one foresaw.
         self.sizes.retain(|copy, _| finished.contains(copy));
         let mut left_bytes: u64 = 0;
-        for &(mirror, disk) in &left {
+        for &(mirror, disk) in &unfinished {
             let bytes = end.mirrors.get(&mirror).map_or(0, size);
             self.sizes.insert((mirror, disk), bytes);
             left_bytes += bytes;
         }
         for resync in &work.resync {
-            if left.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))) {
+            if unfinished.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))) {
                 left_bytes = left_bytes.saturating_sub(resync.scanned_bytes);
             }
         }
@@ -80,7 +81,7 @@ impl CopyProgress {
         let reported = total.saturating_sub(left_bytes);
         self.done_bytes = reported.max(self.done_bytes).min(total);
 
-        let text = if left.is_empty() {
+        let text = if unfinished.is_empty() {
             "waiting for the other nodes"
         } else {
             "making copies"
@@ -100,6 +101,7 @@ struct ComparisonProgress {
 }
 
 impl ComparisonProgress {
+    /// Returns the next progress report. The total is the most that was ever left to compare.
     fn update(&mut self, pending: &[PendingDrop]) -> Answer {
         let rest = drops::unchecked_bytes(pending);
         self.total_bytes = self.total_bytes.max(rest);
@@ -126,6 +128,8 @@ impl WaitNotes {
         }
     }
 
+    /// Returns a note if the command waits for a disk, unless the administrator has had that note.
+    /// `pending` has the copies whose removal waits for a comparison.
     fn next(
         &mut self,
         config: &Config,
@@ -136,8 +140,9 @@ impl WaitNotes {
             matches!(copy.state, MemberState::Syncing { .. }) && config.serves(copy.disk)
         };
         let infos = mirrors.iter().filter_map(|id| config.mirrors.get(id));
-        let sourced = infos.filter(|info| info.members.iter().any(|copy| config.is_current(copy)));
-        let mut copies = sourced.flat_map(|info| &info.members);
+        let with_source =
+            infos.filter(|info| info.members.iter().any(|copy| config.is_current(copy)));
+        let mut copies = with_source.flat_map(|info| &info.members);
         if !pending.is_empty() || copies.any(is_filling) {
             self.worked_at = Instant::now();
         }
@@ -153,8 +158,11 @@ impl WaitNotes {
 }
 
 impl RedundancyTopic {
-    /// Follows the copies off a node or a disk, whichever command has started that. Fails if they
-    /// stop, or are no longer to move.
+    /// Reports the progress while the copies leave a node or a disk, until `is_done` holds. `what`
+    /// names the drain or the removal in messages.
+    ///
+    /// It fails if the remaining copies cannot move, or if `is_wanted` turns false because another
+    /// command has cancelled the move.
     pub(crate) async fn follow_exit(
         &self,
         drainee: Drainee,
@@ -163,19 +171,19 @@ impl RedundancyTopic {
         is_wanted: impl Fn(&Config) -> bool,
         is_done: impl Fn(&Config) -> bool,
     ) -> Outcome<()> {
-        let is_on_it = |config: &Config, id: &MirrorId| {
+        let has_copy_there = |config: &Config, id: &MirrorId| {
             config.mirrors[id]
                 .members
                 .iter()
                 .any(|copy| config.covers(drainee, copy.disk))
         };
-        let is_stuck = |config: &Config| config.lacking().any(|id| is_on_it(config, &id));
+        let is_stuck = |config: &Config| config.lacking().any(|id| has_copy_there(config, &id));
         let config = self.base.config();
         let mirrors = config
             .mirrors
             .keys()
             .copied()
-            .filter(|id| is_on_it(&config, id))
+            .filter(|id| has_copy_there(&config, id))
             .collect();
 
         self.follow(&mirrors, answers, |config| {
@@ -208,14 +216,16 @@ impl RedundancyTopic {
         is_done: impl Fn(&Config) -> bool,
     ) {
         let mut views = self.base.cluster.view();
-        let mut known = None::<(Arc<Config>, Config)>;
+        // A configuration, and the one that its moves lead to. This saves runs of the planner.
+        let mut forecast = None::<(Arc<Config>, Config)>;
         let mut copying = CopyProgress::default();
         let mut notes = WaitNotes::new();
         let mut comparing = ComparisonProgress::default();
         while !answers.is_closed() {
             let config = views.borrow_and_update().config.clone();
-            known.take_if(|(of, _)| *of != config);
-            let (_, end) = known.get_or_insert_with(|| (config.clone(), planner::mended(&config)));
+            forecast.take_if(|(basis, _)| *basis != config);
+            let (_, end) =
+                forecast.get_or_insert_with(|| (config.clone(), planner::mended(&config)));
             let has_arrived = |id: &MirrorId| config.mirrors.get(id) == end.mirrors.get(id);
             if mirrors.iter().all(has_arrived) && is_done(&config) {
                 return;
@@ -239,7 +249,7 @@ impl RedundancyTopic {
         }
     }
 
-    /// The resyncs and the pending drops of all nodes that answer.
+    /// The resyncs of all nodes that answer, and the copies that wait for their removal.
     async fn work_of_all_nodes(&self) -> RedundancyFacts {
         let mut all = RedundancyFacts::default();
         for (_, facts) in self.base.ask_all::<NodeFacts>(()).await {

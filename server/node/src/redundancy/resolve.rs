@@ -39,8 +39,8 @@ impl RedundancyTopic {
             bail!("cannot keep the side of {}: {why}", info.name);
         }
 
-        let open = after.copies_ahead(fs);
-        let left = Sides::of(&after, fs).map_or(0, |left| left.mirrors);
+        let still_ahead = after.copies_ahead(fs);
+        let undecided = Sides::of(&after, fs).map_or(0, |sides| sides.mirrors);
         let lost = if sides.ahead.contains(&node) {
             "programs have written there since the restored machine started"
         } else {
@@ -48,7 +48,7 @@ impl RedundancyTopic {
         };
         let effect = format!(
             "{} mirror(s) of {name} keep their copies on {}, and lose all that {lost}",
-            sides.mirrors - left,
+            sides.mirrors - undecided,
             info.name,
         );
         if dry_run {
@@ -57,12 +57,12 @@ impl RedundancyTopic {
             return Ok(lines.join("\n"));
         }
 
-        let is_done = |now: &Config| now.copies_ahead(fs) == open;
+        let is_done = |now: &Config| now.copies_ahead(fs) == still_ahead;
         self.carry_out(|_| Ok(command.clone()), is_done).await?;
         let chosen = format!("{name} keeps the side of {}", info.name);
-        if left > 0 {
+        if undecided > 0 {
             return Ok(format!(
-                "{chosen}; {left} mirror(s) need a further choice, which 'pulsar status' names"
+                "{chosen}; {undecided} mirror(s) need a further choice, which 'pulsar status' names"
             ));
         }
         Ok(format!("{chosen}; the cluster now repairs the file system"))

@@ -13,7 +13,8 @@ use reports::status::facts::NodeFacts;
 type Answered = VecMap<NodeId, NodeFacts>;
 
 impl RedundancyTopic {
-    /// Describes the costs of a change. One that reverts no file system has none.
+    /// Describes what programs, files and snapshots lose if a change reverts file systems to older
+    /// copies. The list is empty if it reverts none.
     pub(super) async fn revert_costs(&self, before: &Config, after: &Config) -> Vec<String> {
         let mut reverting = Vec::from_iter(after.filesystems.keys().copied());
         reverting.retain(|fs| after.last_revert(*fs).epoch > before.last_revert(*fs).epoch);
@@ -33,6 +34,8 @@ impl RedundancyTopic {
     }
 }
 
+/// Warns of files that mix old and new blocks.
+///
 /// A file spans mirrors that revert to different moments, and a resync overwrites a copy in place.
 /// The configuration does not tell whether one had begun, so each revert has this cost.
 fn of_files(config: &Config, fs: FsId) -> String {
@@ -45,6 +48,8 @@ fn of_files(config: &Config, fs: FsId) -> String {
     )
 }
 
+/// Warns of the cost for programs, if any node has mounted the file system or one of its snapshots
+/// (`NAME@SNAPSHOT`).
 fn of_mounts(config: &Config, fs: FsId, answered: &Answered) -> Option<String> {
     let name = config.filesystems[&fs].name.as_str();
     let mut nodes = Vec::new();
@@ -69,6 +74,7 @@ fn of_mounts(config: &Config, fs: FsId, answered: &Answered) -> Option<String> {
     ))
 }
 
+/// Warns that the snapshots of a file system revert too, if it has any.
 fn of_snapshots(config: &Config, fs: FsId) -> Option<String> {
     let snapshots = config.snapshots_of(fs).shown();
     let names = Vec::from_iter(snapshots.map(|snapshot| snapshot.title.name.as_str()));

@@ -48,6 +48,7 @@ impl RedundancyTopic {
         Ok(scrub_report(nodes.chain(absent_nodes(&self.base.config()))))
     }
 
+    /// Starts or stops this node's scrub if the action says so, and reports its state.
     pub(crate) fn answer_scrub(&self, action: TaskAction) -> ScrubReply {
         match action {
             TaskAction::Start => self.order_scrub(ScrubOrder::Start),
@@ -59,6 +60,7 @@ impl RedundancyTopic {
         }
     }
 
+    /// Pauses or resumes this node's scrub, and reports its state.
     pub(crate) fn answer_scrub_pause(&self, is_paused: bool) -> PauseReply {
         if is_paused {
             self.order_scrub(ScrubOrder::Pause);
@@ -70,7 +72,9 @@ impl RedundancyTopic {
         }
     }
 
-    /// The time since the beginning of a disk's last finished scrub.
+    /// The seconds since the beginning of a disk's last finished scrub, or `None` if it has had
+    /// none. If that date lies in the future, this is the time for which the node has seen it
+    /// there.
     pub(crate) fn scrub_age_s(&self, disk: &DiskStatus) -> Option<u64> {
         let verified_s = disk.scrub.verified_s()?;
         let now_s = self.base.date_s();
@@ -81,8 +85,11 @@ impl RedundancyTopic {
         Some(now_s.saturating_sub(verified_s))
     }
 
+    /// Whether a working disk is far behind its schedule of scrubs. Without a schedule, none is.
     pub(crate) fn is_scrub_overdue(&self, disk: &DiskStatus) -> bool {
         let every_s = self.scrub_every_s.get().copied().unwrap_or(0);
+
+        // The age stays usable even if the clock was set back, so it defines the present.
         let now_s = match disk.scrub.verified_s().zip(self.scrub_age_s(disk)) {
             Some((verified_s, age_s)) => verified_s.saturating_add(age_s),
             None => self.base.date_s(),
@@ -94,12 +101,15 @@ impl RedundancyTopic {
         self.base.mirror.order_scrub(order, self.base.date_s());
     }
 
-    /// Whether the schedule may act on the present date. A date before the last scrub restarts the
-    /// interval, and its correction would then start a needless scrub. So it must last for a day.
+    /// Whether the schedule may trust the present date.
+    ///
+    /// A date before the last scrub would restart the interval, and a correction of the clock would
+    /// then start a needless scrub. So the schedule accepts such a date only after a day.
     fn may_schedule_scrubs(&self, first_s: u64) -> bool {
         let disks = self.base.mirror.status().disks;
         let verified = disks.iter().filter_map(|disk| disk.scrub.verified_s());
-        let is_early = is_in_future(verified.fold(first_s, u64::max), self.base.date_s());
+        let newest_s = verified.fold(first_s, u64::max);
+        let is_early = is_in_future(newest_s, self.base.date_s());
 
         let mut timers = self.base.clocks.timers.lock();
         timers.track(Timed::Scrub, is_early.then_some(EARLY_DATE));
@@ -130,6 +140,7 @@ fn load(topic: &RedundancyTopic) -> Option<u64> {
     str::from_utf8(&bytes).ok()?.trim().parse().ok()
 }
 
+/// Writes a date to [`FILE`].
 async fn save(topic: &RedundancyTopic, seconds: u64) {
     let line = format!("{seconds}\n");
     topic.base.host.save(FILE, line.into_bytes()).await;
@@ -141,14 +152,15 @@ pub(crate) async fn run(topic: Arc<RedundancyTopic>, days: u32) {
     let _ = topic.scrub_every_s.set(every_s);
     let stored = load(&topic);
 
-    // Until then, this node knows only its own clock.
+    // Until it is a member, this node knows only its own clock.
     let mut views = topic.base.cluster.view();
     if views.wait_for(|view| view.member).await.is_err() {
         return;
     }
     let now_s = topic.base.checked_date_s().await;
 
-    // A new node has no old data.
+    // This date stands in for the last scrub of a disk without a record. A new node has no old
+    // data, so it counts from now.
     let mut first_s = stored.unwrap_or(now_s);
     if stored.is_none() {
         save(&topic, first_s).await;
@@ -161,7 +173,9 @@ pub(crate) async fn run(topic: Arc<RedundancyTopic>, days: u32) {
 
         let disks = topic.base.mirror.status().disks;
         let working = disks.iter().filter(|disk| !disk.faulted);
-        if let Some(Some(oldest_s)) = working.map(|disk| disk.scrub.verified_s()).min()
+        // `None` sorts first, so there is a date only if each working disk has been scrubbed.
+        let oldest = working.map(|disk| disk.scrub.verified_s()).min().flatten();
+        if let Some(oldest_s) = oldest
             && oldest_s != first_s
         {
             first_s = oldest_s;

@@ -22,11 +22,14 @@ use reports::status::SCHEMA_VERSION;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The current or last run on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
+    /// The name of the file system. It is empty before the first run.
     fs: String,
     running: bool,
     dry_run: bool,
+    /// Whether an administrator has asked the run to stop.
     stop: bool,
     /// Whether a copy was stale when the run began, so that it spares some leaked blocks.
     has_older_copy: bool,
@@ -44,12 +47,13 @@ pub(super) struct Collector {
     sweeps: Mutex<BTreeMap<String, String>>,
 }
 
+/// Describes a run for `pulsar gc`.
 fn report(state: &State) -> TaskReport {
-    let r = &state.report;
-    let (found, mut lines) = if state.fs.is_empty() {
+    let has_never_run = state.fs.is_empty();
+    let (found, mut lines) = if has_never_run {
         (0, Vec::new())
     } else {
-        summary(&state.fs, r, state.dry_run)
+        summary(&state.fs, &state.report, state.dry_run)
     };
     if state.has_older_copy {
         lines.push(format!(
@@ -68,11 +72,11 @@ fn report(state: &State) -> TaskReport {
                 failed: Some(_), ..
             } => TaskState::Failed,
             State { stop: true, .. } => TaskState::Stopped,
-            State { fs, .. } if fs.is_empty() => TaskState::Idle,
+            _ if has_never_run => TaskState::Idle,
             _ => TaskState::Done,
         },
-        done: r.swept,
-        total: r.blocks,
+        done: state.report.swept,
+        total: state.report.blocks,
         found,
         repaired: if state.dry_run { 0 } else { found },
         lines,
@@ -100,7 +104,10 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
             ));
         }
 
-        if shown.as_ref().is_none_or(|s| s.state < report.state) {
+        if shown
+            .as_ref()
+            .is_none_or(|shown| shown.state < report.state)
+        {
             shown = Some(report);
         }
     }
@@ -119,8 +126,13 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
 impl Collector {
     /// Stops a run after its current step.
     fn stop(&self) {
-        self.state
-            .send_if_modified(|s| s.running && !std::mem::replace(&mut s.stop, true));
+        self.state.send_if_modified(|state| {
+            let must_stop = state.running && !state.stop;
+            if must_stop {
+                state.stop = true;
+            }
+            must_stop
+        });
     }
 
     /// The state of the last run, and of the automatic sweeps.
@@ -132,8 +144,8 @@ impl Collector {
 }
 
 impl SpaceTopic {
-    /// Handles a command. After a start it reports the progress until the run ends. If the client
-    /// disconnects, the run continues.
+    /// Carries out `pulsar gc`. After a start it reports the progress until the run ends. If the
+    /// client disconnects, the run continues.
     ///
     /// # Errors
     /// If there is no such file system, or a run is in progress.
@@ -144,14 +156,11 @@ impl SpaceTopic {
         dry_run: bool,
         answers: &Answers,
     ) -> Outcome<TaskReport> {
-        // The collector may run on any self.
+        // The collector may run on any node.
         if action != TaskAction::Start {
-            let answers = self.base.ask_all::<GcReply>(action).await;
-            return Ok(of_all(
-                answers
-                    .into_iter()
-                    .map(|(name, facts)| (name, facts.map(|reply| reply.gc))),
-            ));
+            let replies = self.base.ask_all::<GcReply>(action).await.into_iter();
+            let reports = replies.map(|(node, reply)| (node, reply.map(|reply| reply.gc)));
+            return Ok(of_all(reports));
         }
 
         let run = Box::pin(self.follow_run(name, dry_run, answers));
@@ -159,6 +168,7 @@ impl SpaceTopic {
         self.base.explaining(answers, |_| true, run).await
     }
 
+    /// Starts a run, and sends its progress to the client until it ends.
     async fn follow_run(
         self: &Arc<Self>,
         name: &str,
@@ -190,7 +200,7 @@ impl SpaceTopic {
         }
     }
 
-    /// Starts a run.
+    /// Starts a run in the background. An empty `name` stands for the only file system.
     ///
     /// # Errors
     /// If there is no such file system, or a run is in progress.
@@ -210,7 +220,7 @@ impl SpaceTopic {
         };
         let (id, fs) = self.mounts.filesystem_until_revert(&name).await?;
         {
-            let _one = self.collector.starting.lock();
+            let _starting = self.collector.starting.lock();
             if self.collector.state.borrow().running {
                 return Err(busy(&name));
             }
@@ -223,9 +233,11 @@ impl SpaceTopic {
             });
         }
 
-        let tokens = lock_collector(&fs, id, &name)
-            .await
-            .inspect_err(|_| self.collector.state.send_modify(|s| s.running = false));
+        let tokens = lock_collector(&fs, id, &name).await.inspect_err(|_| {
+            self.collector
+                .state
+                .send_modify(|state| state.running = false);
+        });
         if tokens.is_err() && !self.base.is_in_majority() {
             bail!(
                 "cannot start garbage collection: this node has no majority; see 'pulsar status'"
@@ -241,8 +253,9 @@ impl SpaceTopic {
                 dry_run,
                 ..GcOptions::default()
             };
-            let mut progress = |r: &GcReport| {
-                collector.state.send_modify(|s| s.report = *r);
+            // Publishes the progress, and returns whether the run continues.
+            let mut progress = |report: &GcReport| {
+                collector.state.send_modify(|state| state.report = *report);
                 !collector.state.borrow().stop
             };
             let done = fs
@@ -250,11 +263,11 @@ impl SpaceTopic {
                 .collect(options, &mut progress)
                 .await;
 
-            collector.state.send_modify(|s| {
-                s.running = false;
+            collector.state.send_modify(|state| {
+                state.running = false;
                 match &done {
-                    Ok(r) => s.report = *r,
-                    Err(e) => s.failed = Some(format!("{name}: {e}")),
+                    Ok(report) => state.report = *report,
+                    Err(error) => state.failed = Some(format!("{name}: {error}")),
                 }
             });
 

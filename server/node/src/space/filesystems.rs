@@ -29,7 +29,7 @@ fn is_undone(config: &Config, fs: FsId, command: &PoolCommand) -> bool {
     }
 }
 
-/// What a file system does with a setting, as the rest of a sentence.
+/// Completes the sentence "file system NAME ...", as do the functions below.
 fn describe_copies(copies: u8) -> String {
     match copies {
         1 => "has only one copy of every block".into(),
@@ -77,7 +77,8 @@ fn describe_mappings(are_shared: bool) -> String {
 }
 
 impl SpaceTopic {
-    /// Changes a property of a file system, and waits for the copies that this moves.
+    /// Changes a setting of a file system, and waits until the copies have moved accordingly.
+    /// Returns a message for the administrator.
     pub async fn fs_set(
         self: &Arc<Self>,
         name: &str,
@@ -142,7 +143,8 @@ impl SpaceTopic {
         Ok(format!("file system {name} {done}"))
     }
 
-    /// Trims a file system to its new limit. Returns false if a dry run would need that trim.
+    /// Trims a file system that exceeds its new limit, and warns if the limit ends a reserve.
+    /// Returns whether the command goes on: a dry run ends here if it would need the trim.
     async fn prepare_limit(
         self: &Arc<Self>,
         name: &str,
@@ -162,7 +164,8 @@ impl SpaceTopic {
             }
         }
 
-        if self.base.config().limit_of(fs).is_none() {
+        let is_pooled = self.base.config().limit_of(fs).is_some();
+        if !is_pooled {
             let text = format!(
                 "a limit ends the reserve of {name}; 'pulsar fs set {name} reserve=SIZE' sets a \
                  new one"
@@ -172,7 +175,8 @@ impl SpaceTopic {
         Ok(true)
     }
 
-    /// Proposes a change of a file system, and follows its copies. Returns false after a dry run.
+    /// Proposes a change of a file system, and reports the progress until its copies have moved.
+    /// Returns false after a dry run.
     async fn change_fs(
         self: &Arc<Self>,
         fs: FsId,
@@ -185,10 +189,12 @@ impl SpaceTopic {
             ..How::default()
         };
         let change = Command::Pool(command.clone());
-        let Some(made) = self.redundancy.change(change, how, answers).await? else {
+        let Some(changed_mirrors) = self.redundancy.change(change, how, answers).await? else {
             return Ok(false);
         };
-        self.redundancy.follow(&made, answers, |_| true).await;
+        self.redundancy
+            .follow(&changed_mirrors, answers, |_| true)
+            .await;
         if is_undone(&self.base.config(), fs, &command) {
             bail!("another command has changed that setting meanwhile; see 'pulsar fs list'");
         }
@@ -201,7 +207,8 @@ impl SpaceTopic {
         Ok(true)
     }
 
-    /// Lets a file system take this much at once, and keep it.
+    /// Sets the space that a file system keeps even while it is empty. If the file system is
+    /// smaller than that, it grows first. Returns a message for the administrator.
     async fn reserve(self: &Arc<Self>, fs: FsId, bytes: u64, dry_run: bool) -> Outcome<String> {
         let command = Command::Pool(PoolCommand::SetReserve(
             fs,
@@ -216,14 +223,14 @@ impl SpaceTopic {
         let reserve = after.reserve_of(fs);
         let is_met = move |config: &Config| config.size_of(fs) >= reserve;
         let plan = move |config: &Config| {
-            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs))))
-                .map_err(|why| {
-                    let size = human(config.size_of(fs) * BLOCK_SIZE as u64);
-                    Failure::new(format!(
-                        "the file system has {size}, and cannot get the rest of that reserve: \
-                         {why}"
-                    ))
-                })
+            let missing_blocks = reserve.saturating_sub(config.size_of(fs));
+            planner::enlargement(config, fs, Some(missing_blocks)).map_err(|why| {
+                let size = human(config.size_of(fs) * BLOCK_SIZE as u64);
+                Failure::new(format!(
+                    "the file system has {size}, and cannot get the rest of that reserve: \
+                     {why}"
+                ))
+            })
         };
 
         if !is_met(&after) {
@@ -265,12 +272,10 @@ impl SpaceTopic {
         self.base.until_member().await?;
         let fs = find_fs(&self.base.config(), name)?;
         self.mounts.require_unmounted(name).await?;
-        if self
-            .redundancy
-            .change(Command::FsDelete { fs }, how, answers)
-            .await?
-            .is_none()
-        {
+
+        let delete = Command::FsDelete { fs };
+        let changed = self.redundancy.change(delete, how, answers).await?;
+        if changed.is_none() {
             return Ok("nothing was changed".into());
         }
 
@@ -290,7 +295,8 @@ impl SpaceTopic {
         Ok(())
     }
 
-    /// Grows a file system while it is in use.
+    /// Grows a file system by `size` bytes while it is in use, or as far as possible if `size` is
+    /// `None`. A file system that takes its space from the pool only gets a higher limit, or none.
     pub async fn fs_grow(
         self: &Arc<Self>,
         name: &str,
@@ -302,13 +308,13 @@ impl SpaceTopic {
         let before = self.base.config();
         let fs = find_fs(&before, name)?;
         if let Some(limit) = before.limit_of(fs) {
-            let limit = limit.zip(size).map(|(blocks, more)| {
+            let new_limit = limit.zip(size).map(|(blocks, more)| {
                 blocks
                     .saturating_mul(BLOCK_SIZE as u64)
                     .saturating_add(more)
             });
             return self
-                .fs_set(name, FsSetting::Limit(limit), dry_run, answers)
+                .fs_set(name, FsSetting::Limit(new_limit), dry_run, answers)
                 .await;
         }
 
@@ -320,11 +326,11 @@ impl SpaceTopic {
                  copy"
             )
         };
-        let owned = name.to_owned();
+        let owned_name = name.to_owned();
         let mut after = Config::clone(&before);
         let plan = move |config: &Config| {
             planner::enlargement(config, fs, blocks)
-                .map_err(|why| Failure::new(refusal(&owned, why)))
+                .map_err(|why| Failure::new(refusal(&owned_name, why)))
         };
         if let Applied::Refused(why) = after.apply(&plan(&before)?) {
             return Err(Failure::new(refusal(name, why)));

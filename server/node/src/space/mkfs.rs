@@ -20,6 +20,8 @@ pub enum Space {
 }
 
 impl SpaceTopic {
+    /// Adds a file system to the configuration, without formatting it. `spread` is the label in
+    /// which the nodes of its copies must differ, and `choice` names its classes of disks.
     async fn create(
         &self,
         name: &str,
@@ -46,6 +48,7 @@ impl SpaceTopic {
             Space::Pooled(limit) => Sizing::Pooled(blocks(limit)),
             Space::Reserved(size) => Sizing::Reserved(blocks(size)),
             Space::WithSpare => {
+                // The planner's own reasons for a refusal come before the lack of a spare.
                 planner::creation(&self.base.config(), &new).map_err(Failure::new)?;
                 let Some(size) = self.base.config().size_with_spare(&new) else {
                     let nodes = u32::from(copies) + 1;
@@ -58,7 +61,7 @@ impl SpaceTopic {
             }
         };
 
-        let made = |config: &Config| {
+        let created_id = |config: &Config| {
             config
                 .filesystems
                 .iter()
@@ -68,10 +71,10 @@ impl SpaceTopic {
         self.redundancy
             .carry_out(
                 |config| planner::creation(config, &new).map_err(Failure::new),
-                |config| made(config).is_some(),
+                |config| created_id(config).is_some(),
             )
             .await?;
-        made(&self.base.config()).ok_or_else(|| {
+        created_id(&self.base.config()).ok_or_else(|| {
             Failure::new(format!(
                 "this node does not know file system {name} yet; try again"
             ))
@@ -88,13 +91,14 @@ impl SpaceTopic {
         choice: Choice,
     ) -> Outcome<String> {
         self.base.until_member().await?;
-        let id = match self
+        let interrupted = self
             .base
             .config()
             .fs_named(name)
-            .filter(|(_, f)| !f.formatted)
-        {
-            Some((interrupted, _)) => interrupted,
+            .filter(|(_, info)| !info.formatted)
+            .map(|(id, _)| id);
+        let id = match interrupted {
+            Some(id) => id,
             None => self.create(name, copies, space, spread, choice).await?,
         };
         let config = self.base.config();
@@ -138,7 +142,8 @@ impl SpaceTopic {
     }
 }
 
-/// Further lines about the classes that a new file system uses.
+/// Describes the classes of disks that a new file system uses. Each line begins with a newline, so
+/// that the text can follow another message. It is empty if there is nothing to say.
 fn describe_choice(config: &Config, fs: FsId, name: &str) -> String {
     let choice = config.choice_of(fs);
     let structures = choice.structures.map_or(String::new(), |class| {

@@ -55,6 +55,7 @@ impl SpaceTopic {
         })
     }
 
+    /// Starts the background tasks for trims, quotas and tenancies.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.base.spawn(self.clone().trim_regularly());
         self.base
@@ -67,7 +68,7 @@ impl SpaceTopic {
         self.base.spawn(collector::sweep::run(self.clone(), quiet));
     }
 
-    /// Used and free space. File systems that do not answer in time are left out.
+    /// The used and free space of each file system. Those that do not answer in time are left out.
     pub(crate) async fn usage_by_name(&self, config: &Config) -> BTreeMap<String, SpaceUse> {
         let mut asking = JoinSet::new();
         for (id, fs) in config.filesystems.iter().filter(|(_, fs)| fs.formatted) {
@@ -82,8 +83,8 @@ impl SpaceTopic {
         asking.join_all().await.into_iter().flatten().collect()
     }
 
-    /// The used bytes of each file system by its id, if it answers in time. `None` outside the
-    /// majority.
+    /// The used bytes of each file system by its id, with `None` for one that does not answer in
+    /// time. The whole result is `None` if this node is outside the majority.
     pub async fn used_bytes_by_filesystem(&self) -> Option<BTreeMap<u32, Option<u64>>> {
         if !self.base.is_in_majority() {
             return None;

@@ -30,14 +30,15 @@ use std::time::Duration;
 
 /// The interval between two looks at the free space during a count.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A count stops if less than this part of the space is available, because its snapshot could make
+/// A count stops if less than one block in this many is available, because its snapshot could make
 /// overwrites and removals fail.
-const COUNT_NEEDS: u64 = 200;
+const COUNT_SPACE_DIVISOR: u64 = 200;
 
 /// The account of the files that lie in no directory with a quota.
 const ROOT_PROJECT: Who = Who::Project(0);
 
-/// The account of an owner. `None` for a directory that has none.
+/// The account of a directory, a user or a group. `None` for a directory that has no account. A
+/// user or a group without an id stands for the limit that applies to all of them.
 async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     Ok(match subject {
         Subject::Root => Some(ROOT_PROJECT),
@@ -51,7 +52,8 @@ async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     })
 }
 
-/// The account of an owner, if it has a limit. Such an account has been counted.
+/// The account of a directory, a user or a group, if it has a limit. Such an account has been
+/// counted.
 async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     let accounts = fs
         .accounts()
@@ -70,14 +72,16 @@ async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Wh
     }))
 }
 
-/// `None` for the account of a directory that is gone, and for an account without use or limit.
+/// Describes an account for reports. Returns `None` for a directory that is gone, and for a user or
+/// a group with neither files nor a limit.
 async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<QuotaStatus> {
     let limit = account.limit.unwrap_or_default();
-    let id = |id| (id != Who::EVERY).then_some(id);
+    let single_id = |id| (id != Who::EVERY).then_some(id);
     let (subject, path) = match who {
         ROOT_PROJECT => (Subject::Root, Some("/".into())),
         Who::Project(_) => {
             let project = account.project.filter(|project| !project.is_dissolved)?;
+            // The inode may belong to another file by now.
             fs.attributes(project.dir)
                 .await
                 .ok()
@@ -89,12 +93,13 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
             )
         }
         _ if account.used.files == 0 && limit == Limit::default() => return None,
-        Who::User(user) => (Subject::User(id(user)), None),
-        Who::Group(group) => (Subject::Group(id(group)), None),
+        Who::User(user) => (Subject::User(single_id(user)), None),
+        Who::Group(group) => (Subject::Group(single_id(group)), None),
     };
 
-    let [blocks, files] =
-        [account.used.blocks, account.used.files].map(|used| used.try_into().unwrap_or(0));
+    // A negative use is shown as 0.
+    let blocks = u64::try_from(account.used.blocks).unwrap_or(0);
+    let files = u64::try_from(account.used.files).unwrap_or(0);
     let limit_bytes = limit.blocks.map(|blocks| blocks.saturating_mul(BLOCK));
     Some(QuotaStatus {
         subject,
@@ -108,12 +113,13 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
 
 async fn require_space_to_count(fs: &FileSystem) -> Outcome<()> {
     let usage = fs.disk().usage().await;
-    if usage.is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS) {
+    if usage.is_ok_and(|usage| usage.available() < usage.blocks / COUNT_SPACE_DIVISOR) {
         bail!("the count of the quotas needs 0.5 % of free space; remove some files");
     }
     Ok(())
 }
 
+/// Fails as soon as the file system has too little space for a count. It never returns `Ok`.
 async fn until_full(fs: &FileSystem) -> Outcome<()> {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -121,7 +127,8 @@ async fn until_full(fs: &FileSystem) -> Outcome<()> {
     }
 }
 
-/// Gives a directory a project, unless it has one.
+/// Gives a directory an account of its own (a project), unless it has one, and marks the files
+/// below the directory as members of it.
 async fn make_project(
     topic: &SpaceTopic,
     id: FsId,
@@ -147,6 +154,7 @@ fn cannot_change() -> String {
     "cannot change the quota".into()
 }
 
+/// Changes an account's limits for space and for the number of files.
 async fn set_limit(fs: &FileSystem, who: Who, bytes: NewLimit, files: NewLimit) -> Outcome<()> {
     let change = |old: Limit| {
         Some(Limit {
@@ -174,6 +182,8 @@ impl SpaceTopic {
             .await
     }
 
+    /// Carries out an order. After a new limit it answers with that account, and after a recount
+    /// with all accounts.
     async fn follow_quota_order(
         self: &Arc<Self>,
         name: &str,
@@ -181,7 +191,7 @@ impl SpaceTopic {
         answers: &Answers,
     ) -> Outcome<Answer> {
         let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
-        let shown = match order {
+        let shown_subject = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
             QuotaOrder::Set { subject, .. } => Some(subject),
             QuotaOrder::Acknowledge => {
@@ -194,17 +204,20 @@ impl SpaceTopic {
         };
 
         let topic = self.clone();
-        let changed = fs.clone();
+        let task_fs = fs.clone();
         let answers = answers.clone();
         in_full(async move {
             topic
-                .change_quotas(id, &changed, order, &mut tell(&answers))
+                .change_quotas(id, &task_fs, order, &mut tell(&answers))
                 .await
         })
         .await?;
         match order {
             QuotaOrder::Remove(_) => Ok(Answer::done("the quota is removed")),
-            _ => self.list_quotas(&fs, shown).await.map(Answer::Quotas),
+            _ => self
+                .list_quotas(&fs, shown_subject)
+                .await
+                .map(Answer::Quotas),
         }
     }
 
@@ -221,7 +234,8 @@ impl SpaceTopic {
         list.accounts
     }
 
-    /// The accounts with the newest changes of all nodes.
+    /// Lists all accounts, or only that of one subject. The figures include the newest changes of
+    /// all nodes.
     async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
         let what = || "cannot read the accounts".to_owned();
         let mut list = QuotaList {
@@ -232,6 +246,7 @@ impl SpaceTopic {
             return Ok(list);
         }
 
+        // `Some(None)` is a directory without an account, so it selects nothing.
         let wanted = if let Some(subject) = only {
             Some(who_is(fs, subject).await?)
         } else {
@@ -251,6 +266,9 @@ impl SpaceTopic {
         })
     }
 
+    /// Sets a limit, removes a quota, or counts again. It takes the token of the count, unless a
+    /// new limit needs no count. At the end all nodes return their shares, so that the change binds
+    /// them.
     async fn change_quotas(
         self: &Arc<Self>,
         id: FsId,
@@ -295,7 +313,8 @@ impl SpaceTopic {
         fs.recall_shares().await.context(cannot_change)
     }
 
-    /// Finds or makes the account of a subject, if its new limit need not wait for a count.
+    /// Finds or makes the account of a subject whose new limit need not wait for a count: one that
+    /// has a limit already, or an empty directory. Returns `None` for other subjects.
     async fn account_without_count(
         &self,
         id: FsId,
@@ -337,8 +356,8 @@ impl SpaceTopic {
             self.snapshots.snapshot_for_count(id, Some(file)).await?;
         }
 
-        // A new project may lie in one whose marking a crash has interrupted. And a count that
-        // fails now leaves no border.
+        // A new project may lie in one whose marking a crash has interrupted. And if this count
+        // fails, the directory has not become a project in vain.
         self.complete_accounts(id, fs, progress).await?;
         let who = match (who_is(fs, subject).await?, subject) {
             (None, Subject::Directory(dir)) => {
@@ -350,7 +369,8 @@ impl SpaceTopic {
         Ok(who)
     }
 
-    /// The caller holds the token of the count.
+    /// Removes the limit of a user, a group or the root. For any other directory it dissolves the
+    /// account, and marks the files anew. The caller holds the token of the count.
     async fn remove_quota(
         self: &Arc<Self>,
         id: FsId,
@@ -361,6 +381,7 @@ impl SpaceTopic {
         let Some(who) = who_is(fs, subject).await? else {
             bail!("the directory has no quota of its own; see 'pulsar quota list'");
         };
+        // Project 0 is the root, whose account stays.
         let Who::Project(project @ 1..) = who else {
             return fs.change_limit(who, &|_| None).await.context(cannot_change);
         };
@@ -390,15 +411,19 @@ impl SpaceTopic {
         Ok(())
     }
 
-    /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
+    /// Whether a daemon has died with changes that the accounts lack, or some files are not yet
+    /// marked with their new project.
     async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
-        let slots = fs.open_slots().await?;
+        let unsettled = fs.open_slots().await?;
         let config = self.base.config();
-        Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
+        let has_lost_changes = unsettled
+            .into_iter()
+            .any(|incarnation| config.has_ended(incarnation));
+        Ok(has_lost_changes || fs.has_unmarked().await?)
     }
 
-    /// Ends all markings, and counts if the quota file calls for it. The caller holds the token of
-    /// [`Task::Quotas`].
+    /// Makes the accounts exact: it marks the remaining files with their projects, and then counts
+    /// if the quota file calls for it. The caller holds the token of [`Task::Quotas`].
     async fn complete_accounts(
         self: &Arc<Self>,
         id: FsId,
@@ -407,6 +432,7 @@ impl SpaceTopic {
     ) -> Outcome<()> {
         // A marking takes no space, unless the snapshot of an earlier count is left.
         self.snapshots.delete_counts(id).await?;
+        // Taking this lock finishes the interrupted markings.
         drop(begin_projects(id, fs, progress).await?);
         let counted = self.count(id, fs, progress).await;
         self.snapshots.delete_counts(id).await.and(counted)
@@ -421,7 +447,8 @@ impl SpaceTopic {
             return Ok(());
         }
 
-        let _lock = Task::Quotas.task_lock(id, fs, &mut |_, _, _| {}).await?;
+        let no_progress = &mut |_: &str, _, _| {};
+        let _lock = Task::Quotas.task_lock(id, fs, no_progress).await?;
         // Only an exact account proves that no inode names its project.
         fs.recall_shares().await.context(what)?;
         if self.needs_count(fs).await.context(what)? {
@@ -431,6 +458,9 @@ impl SpaceTopic {
         }
     }
 
+    /// Corrects the accounts by counting the files in a new snapshot. It does nothing unless a
+    /// daemon has ended with changes that the accounts may lack, and fails if the space runs out.
+    /// The caller deletes the snapshot.
     async fn count(
         self: &Arc<Self>,
         id: FsId,
@@ -438,16 +468,18 @@ impl SpaceTopic {
         progress: Progress<'_>,
     ) -> Outcome<()> {
         let what = || "cannot count the files".to_owned();
-        let slots = fs.open_slots().await.context(what)?;
+        // These incarnations of nodes may have changes that the accounts lack.
+        let unsettled = fs.open_slots().await.context(what)?;
         let before = self.base.config();
-        if !slots.iter().any(|slot| before.has_ended(*slot)) {
+        let had_ended = |incarnation| before.has_ended(incarnation);
+        if !unsettled.iter().copied().any(had_ended) {
             return Ok(());
         }
 
         require_space_to_count(fs).await?;
         let counted = async {
             let snapshot = self.snapshots.snapshot_for_count(id, None).await?;
-            fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress)
+            fs.count(&snapshot, &unsettled, &had_ended, progress)
                 .await
                 .context(what)
         };
@@ -460,8 +492,9 @@ impl SpaceTopic {
 
     /// Settles this node's changes for good, so that the end of this daemon calls for no count.
     pub async fn close_accounts(&self) {
+        let must_close = true;
         for fs in self.mounts.opened() {
-            if let Err(error) = fs.tend_shares(true).await {
+            if let Err(error) = fs.tend_shares(must_close).await {
                 tracing::warn!(
                     %error,
                     "cannot settle the quotas, so the cluster will count them again"
@@ -470,7 +503,8 @@ impl SpaceTopic {
         }
     }
 
-    /// Gives this node's shares back, because another node needs them.
+    /// Gives back this node's shares of all quotas, or only of one, because another node needs
+    /// them.
     pub(crate) async fn return_shares(&self, id: FsId, only: Option<Who>) {
         let Some(fs) = self.mounts.if_open(id) else {
             return;

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 /// The interval between two looks at the processes that have tenancies.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// No inode names this project.
+/// The project of a tenancy without a directory. No inode belongs to it.
 const NO_PROJECT: u32 = u32::MAX;
 
 /// The directory of a tenancy that only announces a process.
@@ -50,6 +50,8 @@ pub(crate) struct CurrentTenants<'a> {
 }
 
 impl fs::quota::Tenants for CurrentTenants<'_> {
+    /// Whether any node has a tenancy of a project. `None` if the cluster did not accept the
+    /// command that brings this node up to date.
     fn has_tenant(&self, project: u32) -> cluster::BoxFuture<'_, Option<bool>> {
         Box::pin(async move {
             let cluster = &self.topic.base.cluster;
@@ -78,10 +80,8 @@ impl SpaceTopic {
             if !self.base.was_member() {
                 self.base.until_member().await?;
             }
-            return Ok(answer(
-                self.tenancies(find_fs(&self.base.config(), name)?),
-                Vec::new(),
-            ));
+            let fs = find_fs(&self.base.config(), name)?;
+            return Ok(answer(self.tenancies(fs), Vec::new()));
         }
         self.snapshots
             .unless_out(name, answers, Box::pin(self.change_tenancies(name, order)))
@@ -99,7 +99,8 @@ impl SpaceTopic {
             .collect()
     }
 
-    /// This node's tenancies that have a fence, each with its file system.
+    /// This node's tenancies whose writes are refused, because another node has taken the directory
+    /// in between. Each comes with the name of its file system.
     pub fn fenced_tenancies(&self) -> Vec<(String, TenancyStatus)> {
         let config = self.base.config();
         let mut fenced = Vec::new();
@@ -149,12 +150,14 @@ impl SpaceTopic {
         }
     }
 
+    /// Carries out an order that changes tenancies. If it takes a directory or lifts its fence, the
+    /// answer lists the tenancies of that directory.
     async fn change_tenancies(&self, name: &str, order: TenancyOrder) -> Outcome<Answer> {
         let id = find_fs(&self.base.config(), name)?;
         let node = self.base.cluster.local();
         let numbering = self.base.config().numbering_of(id);
         let mut in_the_way = Vec::new();
-        let shown = match order {
+        let shown_dir = match order {
             TenancyOrder::Take {
                 dir,
                 user,
@@ -202,10 +205,12 @@ impl SpaceTopic {
         };
 
         let mut tenancies = self.tenancies(id);
-        tenancies.retain(|tenancy| Some(tenancy.dir) == shown);
+        tenancies.retain(|tenancy| Some(tenancy.dir) == shown_dir);
         Ok(answer(tenancies, in_the_way))
     }
 
+    /// The term of a new tenancy: it lasts until this machine reboots, or until the process `pid`
+    /// ends.
     async fn term_of(&self, pid: Option<u32>) -> Outcome<Term> {
         let mut term = Term {
             boot: self.base.host.boot(),
@@ -221,7 +226,10 @@ impl SpaceTopic {
         Ok(term)
     }
 
-    /// Returns the tenancies that are in the way.
+    /// Takes the tenancy of a directory. The tenancy is recorded for the directory's quota project,
+    /// so this starts again if that project changes meanwhile.
+    ///
+    /// Returns the conflicting tenancies. An empty list means that this node has the directory.
     async fn take_directory(&self, name: &str, new: &Tenancy) -> Outcome<Vec<TenancyStatus>> {
         let (id, fs) = self.mounts.filesystem(name).await?;
         let what = || "cannot take the directory".to_owned();
@@ -234,24 +242,25 @@ impl SpaceTopic {
 
             // A change of the quotas may have come between the look and the grant. No later one
             // passes the tenancy.
-            let now = fs.project_for_tenant(Ino(new.dir)).await;
-            match now {
-                Ok(now) if now == project => return Ok(in_the_way),
+            let project_now = fs.project_for_tenant(Ino(new.dir)).await;
+            match project_now {
+                Ok(current) if current == project => return Ok(Vec::new()),
                 Ok(_) | Err(FsError::Invalid(_)) => {
-                    self.end_tenancies(
-                        id,
-                        TenancyCommand::Release(new.node, Some(new.dir), new.user.clone()),
-                    )
-                    .await?;
+                    let release =
+                        TenancyCommand::Release(new.node, Some(new.dir), new.user.clone());
+                    self.end_tenancies(id, release).await?;
                 }
                 Err(_) => {}
             }
 
-            project = now.context(what)?;
+            project = project_now.context(what)?;
         }
     }
 
-    /// Returns the tenancies that are in the way.
+    /// Proposes a tenancy of a project, until the configuration has either that tenancy or
+    /// conflicting ones.
+    ///
+    /// Returns the conflicting tenancies. An empty list means that the new one is granted.
     async fn take_tenancy(
         &self,
         id: FsId,
@@ -260,18 +269,14 @@ impl SpaceTopic {
     ) -> Outcome<Vec<TenancyStatus>> {
         let is_granted = |own: &Tenancy| {
             own.has_tenant_of(new)
-                && (own.access, own.term) == (new.access, new.term)
+                && own.access == new.access
+                && own.term == new.term
                 && own.standing != TenancyStanding::Lost
         };
         loop {
             let config = self.base.config();
-            if config
-                .snapshots_of(id)
-                .tenancies
-                .of(project)
-                .iter()
-                .any(is_granted)
-            {
+            let existing = config.snapshots_of(id).tenancies.of(project);
+            if existing.iter().any(is_granted) {
                 self.follow_revision(id).await;
                 return Ok(Vec::new());
             }
@@ -287,7 +292,9 @@ impl SpaceTopic {
             let take = command(id, TenancyCommand::Take(project, new.clone()));
             let mut after = (*config).clone();
             after.apply(&take);
-            if !self.base.has_space_for(&after).await && self.base.has_space_for(&config).await {
+            let outgrows_disks =
+                !self.base.has_space_for(&after).await && self.base.has_space_for(&config).await;
+            if outgrows_disks {
                 bail!(
                     "the disks have no room for a further tenancy in their copy of the \
                      configuration; use disks of 4 GiB or more"
@@ -297,7 +304,8 @@ impl SpaceTopic {
         }
     }
 
-    /// Waits until this node's commits follow the newest tenancies, and flushes the earlier ones.
+    /// Waits until this node's new commits obey the current tenancies, and flushes the earlier
+    /// commits. It also returns if the file system is deleted.
     async fn follow_revision(&self, id: FsId) {
         let mut views = self.base.cluster.view();
         let catch_up = async {
@@ -312,6 +320,8 @@ impl SpaceTopic {
         }
     }
 
+    /// Commits a command that ends tenancies, and waits until this node obeys it. The node flushes
+    /// first, so that none of its changes can reach the directory under the next tenant.
     async fn end_tenancies(&self, id: FsId, end: TenancyCommand) -> Outcome<()> {
         self.follow_revision(id).await;
         self.base.commit(command(id, end)).await?;
@@ -319,16 +329,19 @@ impl SpaceTopic {
         Ok(())
     }
 
+    /// Whether the machine has rebooted since a term began, or the process of the term has ended.
     async fn is_over(&self, term: Term) -> bool {
-        match term.process {
-            _ if term.boot != self.base.host.boot() => true,
-            Some((pid, start)) => {
-                // After a failed look, the term lasts until the next one.
-                let found = self.base.host.start_of(pid).await;
-                found.is_ok_and(|found| found != Some(start))
-            }
-            None => false,
+        if term.boot != self.base.host.boot() {
+            return true;
         }
+        let Some((pid, start)) = term.process else {
+            return false;
+        };
+
+        // Another start time means that a new process has the same id. After a failed look, the
+        // term lasts until the next one.
+        let found = self.base.host.start_of(pid).await;
+        found.is_ok_and(|found| found != Some(start))
     }
 
     /// The tenancies of this boot that other nodes have taken.
@@ -355,6 +368,7 @@ impl SpaceTopic {
         self.base.events.add(Kind::Lost, true, text);
     }
 
+    /// Ends this node's tenancies for each of these terms that is over.
     async fn end_expired_terms(&self, id: FsId, terms: VecSet<Term>) {
         for term in terms {
             if self.is_over(term).await {
@@ -368,17 +382,19 @@ impl SpaceTopic {
     /// Ends the tenancies whose terms are over, and reports lost ones, until the node stops.
     pub(super) async fn follow_tenancies(self: Arc<Self>) {
         let mut views = self.base.cluster.view();
-        let mut told = VecSet::new();
+        let mut announced = VecSet::new();
         loop {
             let view = views.borrow_and_update().clone();
+            // No view tells of the end of a process, so those terms need polling.
             let mut has_process = false;
 
             if view.member {
                 let mut lost = VecSet::new();
                 for (id, info) in &view.config.filesystems {
-                    for new in self.lost_tenancies(&view.config, *id) {
-                        if lost.insert(new.clone()) && !told.contains(&new) {
-                            self.announce_loss(&new, &info.name);
+                    for tenancy in self.lost_tenancies(&view.config, *id) {
+                        let is_first = lost.insert(tenancy.clone());
+                        if is_first && !announced.contains(&tenancy) {
+                            self.announce_loss(&tenancy, &info.name);
                         }
                     }
 
@@ -387,7 +403,7 @@ impl SpaceTopic {
                     has_process |= terms.iter().any(|term| term.process.is_some());
                     self.end_expired_terms(*id, terms).await;
                 }
-                told = lost;
+                announced = lost;
             }
             tokio::select! {
                 biased;
@@ -398,6 +414,7 @@ impl SpaceTopic {
     }
 }
 
+/// The answer to an order. It also says whether one of the listed tenancies of this node is fenced.
 fn answer(tenancies: Vec<TenancyStatus>, in_the_way: Vec<TenancyStatus>) -> Answer {
     let is_fenced = tenancies
         .iter()

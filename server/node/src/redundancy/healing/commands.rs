@@ -6,7 +6,8 @@ use failure::{Outcome, bail};
 use reports::rules::limits::HEALING_WAIT_S_MIN;
 
 impl RedundancyTopic {
-    /// Changes the settings of the healing on all nodes.
+    /// Switches the healing on or off, and sets how long it waits for an absent copy. `None` keeps
+    /// a setting as it is.
     ///
     /// # Errors
     /// If the wait is too short, or the cluster has no majority.
@@ -16,7 +17,8 @@ impl RedundancyTopic {
         }
         self.base.until_member().await?;
 
-        // No stand-in may begin between the two changes that the administrator wants together.
+        // The healing goes off before the wait changes, and on after that. So it makes no copy
+        // between the two changes that the administrator wants together.
         let mut commands = Vec::from_iter(wait_s.map(StandInCommand::SetWait));
         match is_on {
             Some(true) => commands.push(StandInCommand::Switch(true)),

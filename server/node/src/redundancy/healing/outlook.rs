@@ -15,11 +15,14 @@ const PATIENCE: Duration = Duration::from_millis(300);
 pub(crate) struct Outlook {
     /// The last answer, with the configuration for which it holds.
     known: Mutex<Option<(Arc<Config>, Healing)>>,
+    /// Held while the planner runs.
     exclusive: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Outlook {
-    /// Returns `None` until the first answer exists.
+    /// The planner's verdict on which losses the cluster could heal. For a new configuration it
+    /// starts the planner, waits briefly, and otherwise returns the previous verdict. Returns
+    /// `None` until the first one exists.
     pub(crate) async fn healing(
         self: &Arc<Self>,
         host: &dyn Host,
@@ -29,7 +32,7 @@ impl Outlook {
             .known
             .lock()
             .as_ref()
-            .is_none_or(|(of, _)| of != config);
+            .is_none_or(|(basis, _)| basis != config);
         if is_outdated && let Ok(exclusive) = self.exclusive.clone().try_lock_owned() {
             let this = self.clone();
             let config = config.clone();

@@ -1,5 +1,7 @@
 //! Finds how much stand-ins may write to the sparse disk files of this node, or must give back.
 //!
+//! A stand-in is a temporary copy that the healing makes in place of an absent one.
+//!
 //! Excludes: thin storage below a device. No program can see its free space.
 
 use crate::base::host::{Backing, SparseFile};
@@ -7,20 +9,22 @@ use crate::redundancy::RedundancyTopic;
 use cluster::{Config, DiskId};
 use reports::healing::StorageFacts;
 
-/// Stand-ins leave this part of a file system below disk files free.
+/// Stand-ins leave one part in this many free on a file system that holds disk files.
 const MARGIN_PARTS: u64 = 10;
 /// They leave no more than this.
 const MARGIN_BYTES_MAX: u64 = 16 << 30;
 
 impl SparseFile {
+    /// The space that the healing leaves free on the file system that holds this disk file.
     fn margin_bytes(self) -> u64 {
         (self.size_bytes / MARGIN_PARTS).min(MARGIN_BYTES_MAX)
     }
 
-    /// The space that stand-ins should give back to the file system. It is 0 if the rest of the
-    /// file fits there.
+    /// How many bytes the file system that holds this disk file lacks of its margin of free space.
+    /// The healing should give that much back. It is 0 if the file can grow to its full size there.
     pub(super) fn lacking_bytes(self) -> u64 {
-        if self.hole_bytes <= self.free_bytes {
+        let can_grow_fully = self.hole_bytes <= self.free_bytes;
+        if can_grow_fully {
             return 0;
         }
         self.margin_bytes().saturating_sub(self.free_bytes)
@@ -28,7 +32,8 @@ impl SparseFile {
 }
 
 impl RedundancyTopic {
-    /// The backings of this node's disks that serve. `None` if one is unknown.
+    /// Finds the kind of storage below each disk of this node that is in service. A disk comes with
+    /// `None` if that is unknown.
     pub(super) async fn measure_backings(&self, config: &Config) -> Vec<(DiskId, Option<Backing>)> {
         let mut measured = Vec::new();
         for (&id, disk) in &config.disks {
@@ -44,6 +49,7 @@ impl RedundancyTopic {
         measured
     }
 
+    /// Says for each disk how much the healing may write to the storage below it.
     pub(super) fn describe_storages(
         &self,
         backings: &[(DiskId, Option<Backing>)],
@@ -56,7 +62,10 @@ impl RedundancyTopic {
     }
 }
 
-/// A disk whose backing is unknown takes nothing. `boot` tells this machine from others.
+/// Says how much the healing may write to the storage below a disk. A disk with unknown storage
+/// counts as an endless sparse file without free space, so it takes nothing.
+///
+/// `boot` tells this machine's file systems from those of others with the same device number.
 fn describe(disk: DiskId, backing: Option<Backing>, boot: u64) -> StorageFacts {
     let mut facts = StorageFacts {
         disk,

@@ -33,7 +33,7 @@ struct Directory {
     acl: Acl,
 }
 
-/// What a user who may enter a directory may know of its path.
+/// Whether a user who may enter a directory may also know its path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PathView {
     Shown,
@@ -47,7 +47,9 @@ pub struct Accounts {
     is_counting: bool,
     /// The kinds of limits that a repair has dropped.
     pub lost_limits: VecSet<LimitKind>,
+    /// The inode number of the root directory.
     root: u64,
+    /// The directories with quotas and all their ancestors, by their inode numbers.
     directories: BTreeMap<u64, Directory>,
 }
 
@@ -69,8 +71,8 @@ impl SpaceTopic {
                 continue;
             };
             if let Some(dir) = accounts.directory_of(status.subject) {
-                // No user sees a directory whose way is unknown.
-                let _ = accounts.read_way(&fs, dir).await;
+                // No user sees a directory whose ancestors are unknown.
+                let _ = accounts.read_with_ancestors(&fs, dir).await;
             }
             accounts.all.insert(status.subject, status);
         }
@@ -80,6 +82,7 @@ impl SpaceTopic {
 }
 
 impl Accounts {
+    /// The inode number of an account's directory. Users and groups have none.
     fn directory_of(&self, subject: Subject) -> Option<u64> {
         match subject {
             Subject::Root => Some(self.root),
@@ -88,8 +91,9 @@ impl Accounts {
         }
     }
 
-    /// Reads a directory, and those above it.
-    async fn read_way(&mut self, fs: &FileSystem, mut at: u64) -> fs::Result<()> {
+    /// Records the owners, permissions and parent of the directory `at` and of each directory above
+    /// it. It stops at the first one that is recorded already.
+    async fn read_with_ancestors(&mut self, fs: &FileSystem, mut at: u64) -> fs::Result<()> {
         while !self.directories.contains_key(&at) {
             let ino = fs.inode_with(at);
             let found = fs.attributes(ino).await?;
@@ -117,23 +121,31 @@ impl Accounts {
         Ok(())
     }
 
-    /// Whether a user may know the path of a directory. `None` if they may not enter it.
+    /// Decides whether a user may know the path of a directory. They may if they can list all its
+    /// ancestors, or if it belongs to them or to one of their groups.
+    ///
+    /// Returns `None` if they may not enter the directory or one of its ancestors, or if one of
+    /// these is unknown.
     fn path_view(&self, dir: u64, uid: u32, groups: &[u32]) -> Option<PathView> {
         let (owner, group) = self.directories.get(&dir)?.owners;
+        let is_theirs = owner == uid || groups.contains(&group);
+        let mut can_list_ancestors = true;
         let mut at = dir;
-        let mut is_listed = true;
 
-        // Renames during the reading can make the parents form a cycle.
+        // The walk to the root is bounded, because renames during the reading can make the parents
+        // form a cycle.
         for _ in 0..self.directories.len() {
             let directory = self.directories.get(&at)?;
             let granted = directory.acl.grants(directory.owners, uid, groups);
             if granted & ENTER == 0 {
                 return None;
             }
-            is_listed &= at == dir || granted & READ != 0;
+            if at != dir && granted & READ == 0 {
+                can_list_ancestors = false;
+            }
+
             if at == self.root {
-                let is_shown = is_listed || owner == uid || groups.contains(&group);
-                return Some(if is_shown {
+                return Some(if can_list_ancestors || is_theirs {
                     PathView::Shown
                 } else {
                     PathView::Hidden
@@ -145,12 +157,14 @@ impl Accounts {
         None
     }
 
-    /// The account of a user or a group. The limit for all also binds one that has no file yet.
+    /// The account of a user or a group; `subject` is `Subject::User` or `Subject::Group`. One that
+    /// has no account yet gets the limit that applies to all, unless it is root.
     fn of_person(&self, subject: fn(Option<u32>) -> Subject, id: u32) -> Option<QuotaStatus> {
         let find = |wanted| self.all.get(&wanted).cloned();
+        let is_root = id == 0;
         let common = || {
             find(subject(None))
-                .filter(|_| id != 0)
+                .filter(|_| !is_root)
                 .map(|common| QuotaStatus {
                     subject: subject(Some(id)),
                     ..common
@@ -159,8 +173,11 @@ impl Accounts {
         find(subject(Some(id))).or_else(common)
     }
 
-    /// The accounts of a user, of their groups, and of the directories that they may enter; or one
-    /// of these. Without a mount, they can enter none.
+    /// The accounts that a user may see: their own, those of their groups, and those of the
+    /// directories that they may enter. Without a mount, they can enter none.
+    ///
+    /// `only` selects one account. A directory whose path the user may not know appears only if it
+    /// is selected, and then without its path.
     pub fn of_user(
         &self,
         uid: u32,

@@ -12,12 +12,15 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// The interval between two searches for the accounts of removed directories.
-const FORGETTING: Duration = Duration::from_secs(30);
+const FORGET_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum QuotaJob {
+    /// Writes this node's changes to the accounts.
     Settle,
+    /// Makes the accounts exact after a crash.
     Count,
+    /// Removes the accounts of removed directories.
     Forget,
 }
 
@@ -51,19 +54,24 @@ impl Recurring for QuotaJob {
         let (id, fs) = topic.mounts.filesystem(name).await?;
         let what = || "the accounts are out of reach".to_owned();
         match self {
-            QuotaJob::Settle => fs.tend_shares(false).await.context(what),
+            QuotaJob::Settle => {
+                let must_close = false;
+                fs.tend_shares(must_close).await.context(what)
+            }
             QuotaJob::Count => {
                 let has_begun = fs.disk().snapshots().counting().is_some();
                 if !has_begun && !topic.needs_count(&fs).await.context(what)? {
                     return Ok(());
                 }
 
-                let quiet = &mut |_: &str, _, _| {};
-                let _lock = Task::Quotas.task_lock(id, &fs, quiet).await?;
-                topic.complete_accounts(id, &fs.until_revert(), quiet).await
+                let no_progress = &mut |_: &str, _, _| {};
+                let _lock = Task::Quotas.task_lock(id, &fs, no_progress).await?;
+                topic
+                    .complete_accounts(id, &fs.until_revert(), no_progress)
+                    .await
             }
             QuotaJob::Forget => {
-                sleep(FORGETTING).await;
+                sleep(FORGET_INTERVAL).await;
                 if !topic.base.config().filesystems.contains_key(&id) {
                     return Ok(());
                 }

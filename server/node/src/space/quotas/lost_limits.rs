@@ -17,7 +17,7 @@ use fs::quota::{Limit, Who};
 use reports::answer::Answer;
 use std::sync::Arc;
 
-/// Carries out `pulsar quota ack`.
+/// Carries out `pulsar quota ack`, which gives up the limits that a repair has dropped.
 pub(super) async fn acknowledge(
     name: &str,
     id: FsId,
@@ -30,7 +30,8 @@ pub(super) async fn acknowledge(
 
     let answers = answers.clone();
     in_full(async move {
-        // Otherwise their files would escape the limits of the directories around them.
+        // Unless the lost projects are dissolved, their files escape the limits of the directories
+        // around them.
         let progress = &mut tell(&answers);
         let _lock = begin_projects(id, &fs, progress).await?;
         let dissolved = fs.dissolve_lost_projects(progress).await;
@@ -46,7 +47,8 @@ pub(super) async fn acknowledge(
 }
 
 impl SpaceTopic {
-    /// Records the kind of an account's limit.
+    /// Records in the configuration that a file system has limits of this account's kind, so that a
+    /// repair knows which kinds it may have lost.
     pub(super) async fn note_limit_kind(&self, id: FsId, who: Who) -> Outcome<()> {
         let config = self.base.config();
         let kind = who.limit_kind();

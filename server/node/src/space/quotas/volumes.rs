@@ -6,7 +6,7 @@
 use crate::space::SpaceTopic;
 use crate::space::quotas::accounts::Accounts;
 use failure::{Context, Outcome};
-use fs::ops::Detail;
+use fs::ops::{AFTER_DOTS, Detail};
 use fs::{DirEntry, FileKind, FileSystem, FsError, Ino};
 use reports::volumes::{CopiedVolumes, FS_NAME, TOP, VolumeStatus, is_name, name_in};
 use sld::Purpose;
@@ -17,7 +17,7 @@ const VOLUMES_MAX: usize = 10_000;
 /// No description comes near this size.
 const SPEC_BYTES_MAX: u32 = 1 << 16;
 
-/// What the directory of a volume shows.
+/// The facts that a volume's directory reveals.
 struct Volume {
     /// The directory with its files.
     data: Ino,
@@ -25,6 +25,7 @@ struct Volume {
     has_size: bool,
 }
 
+/// Reads a volume from its directory `home`, which holds `data` and `volume.json`.
 async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<Volume> {
     let data = fs.lookup(home, b"data").await?.ino;
     let spec = fs.lookup(home, b"volume.json").await?.ino;
@@ -38,14 +39,17 @@ async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<Volume> {
     Ok(Volume { data, has_size })
 }
 
-/// The names in the directory of the volumes. An ordinary file system may have a directory of that
-/// name too, so only root may be able to change it, and one entry must be a volume.
+/// The names of a file system's volumes.
+///
+/// An ordinary file system may have a directory called [`TOP`] too. So the list is empty unless
+/// only root can change that directory, and at least one of its entries is a volume.
 async fn names_in(fs: &FileSystem) -> fs::Result<Vec<String>> {
     let top = match fs.lookup_path(TOP.trim_end_matches('/').as_bytes()).await {
         Err(FsError::NotFound) => return Ok(Vec::new()),
         top => top?,
     };
-    if top.kind != FileKind::Directory || top.uid != 0 || top.mode & 0o022 != 0 {
+    let only_root_writes = top.uid == 0 && top.mode & 0o022 == 0;
+    if top.kind != FileKind::Directory || !only_root_writes {
         return Ok(Vec::new());
     }
 
@@ -60,7 +64,7 @@ async fn names_in(fs: &FileSystem) -> fs::Result<Vec<String>> {
         }
         names.len() < VOLUMES_MAX
     };
-    fs.read_directory_unnoticed(top.ino, 2, &mut note, Detail::Names)
+    fs.read_directory_unnoticed(top.ino, AFTER_DOTS, &mut note, Detail::Names)
         .await?;
 
     for home in homes {
@@ -100,8 +104,8 @@ impl SpaceTopic {
         Ok(all)
     }
 
-    /// The volumes of a file system that lack a quota. The `accounts` spare it a look at the
-    /// others.
+    /// The volumes of a file system that lack a quota. It does not read the volumes that appear in
+    /// `accounts`.
     pub async fn volumes_without_quota(
         &self,
         name: &str,
@@ -112,7 +116,7 @@ impl SpaceTopic {
         let fs = fs.for_purpose(Purpose::LookUp);
         let accounts = accounts.directories();
         let mut homes = Vec::new();
-        let known = BTreeSet::from_iter(
+        let names_with_quota = BTreeSet::from_iter(
             accounts
                 .iter()
                 .filter_map(|account| name_in(account.path.as_deref()?)),
@@ -120,7 +124,7 @@ impl SpaceTopic {
         let mut note = |entry: DirEntry| {
             let name = str::from_utf8(&entry.name)
                 .ok()
-                .filter(|name| is_name(name) && !known.contains(name));
+                .filter(|name| is_name(name) && !names_with_quota.contains(name));
             homes.extend(name.map(|name| (name.to_owned(), entry.ino)));
             homes.len() < VOLUMES_MAX
         };
@@ -128,7 +132,12 @@ impl SpaceTopic {
         match fs.lookup_path(TOP.as_bytes()).await {
             Err(FsError::NotFound) => {}
             top => fs
-                .read_directory_unnoticed(top.context(what)?.ino, 2, &mut note, Detail::Names)
+                .read_directory_unnoticed(
+                    top.context(what)?.ino,
+                    AFTER_DOTS,
+                    &mut note,
+                    Detail::Names,
+                )
                 .await
                 .context(what)?,
         }
@@ -142,17 +151,17 @@ impl SpaceTopic {
         let projects = newest
             .into_iter()
             .filter_map(|(_, account)| account.project.filter(|project| !project.is_dissolved));
-        let limited = BTreeSet::from_iter(projects.map(|project| project.dir));
+        let dirs_with_quota = BTreeSet::from_iter(projects.map(|project| project.dir));
         let mut all = Vec::new();
         let is_writable = !self.base.config().snapshots_of(id).sites.is_read_only();
 
-        for (own, home) in homes {
+        for (volume_name, home) in homes {
             if let Ok(volume) = describe(&fs, home).await
-                && !limited.contains(&volume.data)
+                && !dirs_with_quota.contains(&volume.data)
             {
                 all.push(VolumeStatus {
                     fs: name.into(),
-                    name: own,
+                    name: volume_name,
                     lacks_limit: volume.has_size && is_writable,
                     ..VolumeStatus::default()
                 });
