@@ -19,22 +19,22 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The reading at which the timer of each token ends. It is a hundred years.
 const TIMER_END_S: u64 = 100 * 365 * 24 * 3600;
 
+/// The short id by which people name the token with this hash.
 fn id(hash: &[u8; 32]) -> String {
     hex(&hash[..ID_BYTES])
 }
 
-/// The selected tokens: one by its id or by the whole token, or all.
+/// The hashes of the tokens that a user means. `token` is an id or a whole token, and `None` means
+/// all. Fails if `token` matches none.
 fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
     let Some(text) = token.map(str::trim) else {
         return Ok(config.tokens.keys().copied().collect());
     };
 
-    let whole = JoinToken::parse(text).and_then(|token| token.hash()).ok();
-    let is_meant = |hash: &&[u8; 32]| {
-        whole.map_or_else(
-            || id(hash).eq_ignore_ascii_case(text),
-            |whole| **hash == whole,
-        )
+    let hash_of_whole = JoinToken::parse(text).and_then(|token| token.hash()).ok();
+    let is_meant = |hash: &&[u8; 32]| match hash_of_whole {
+        Some(given) => **hash == given,
+        None => id(hash).eq_ignore_ascii_case(text),
     };
     let found: Vec<[u8; 32]> = config.tokens.keys().filter(is_meant).copied().collect();
     if found.is_empty() {
@@ -65,15 +65,21 @@ fn revoked_text(before: &Config, hashes: &[[u8; 32]], now: u64) -> String {
     }
 }
 
-/// The tokens that have expired by the date, or have used up their time in running time.
+/// The hashes of the tokens that have expired, by the date or by the time that has really passed.
+///
+/// Each token has a timer, and expires when that reads [`TIMER_END_S`]. This moves the timer
+/// forward until no more time is left on it than the date allows. A timer never goes back, so a
+/// clock that is set back prolongs no token.
 fn expired(config: &Config, timers: &mut Timers, now: u64) -> Vec<[u8; 32]> {
+    // The first eight bytes of a token's hash identify its timer.
     let key = |hash: &[u8; 32]| u64::from_le_bytes(std::array::from_fn(|at| hash[at]));
     timers.track(Timed::Tokens, config.tokens.keys().map(key));
 
     let mut expired = Vec::new();
     for (hash, token) in &config.tokens {
         let left_s = token.expires_unix.saturating_sub(now);
-        timers.raise(Timed::Tokens, key(hash), TIMER_END_S.saturating_sub(left_s));
+        let reading_by_date_s = TIMER_END_S.saturating_sub(left_s);
+        timers.raise(Timed::Tokens, key(hash), reading_by_date_s);
         if timers.seconds(Timed::Tokens, key(hash)) >= TIMER_END_S {
             expired.push(*hash);
         }
@@ -106,21 +112,21 @@ impl MemberTopic {
         self.base.until_member().await?;
         let config = self.base.config();
         let now = self.base.checked_date_s().await;
-        let status = |hash, valid_s, uses| JoinTokenStatus {
-            id: id(hash),
-            valid_s,
-            uses,
-        };
-        let usable = config
-            .tokens
-            .iter()
-            .filter(|(_, token)| is_valid(token, now));
-        Ok(usable
-            .map(|(hash, token)| status(hash, token.expires_unix - now, token.uses))
-            .collect())
+
+        let mut valid = Vec::new();
+        for (hash, token) in &config.tokens {
+            if is_valid(token, now) {
+                valid.push(JoinTokenStatus {
+                    id: id(hash),
+                    valid_s: token.expires_unix - now,
+                    uses: token.uses,
+                });
+            }
+        }
+        Ok(valid)
     }
 
-    /// Revokes one join token, or all.
+    /// Revokes one join token, given whole or by its id, or all if `token` is `None`.
     pub async fn token_revoke(&self, token: Option<&str>) -> Outcome<String> {
         self.base.until_member().await?;
         let config = self.base.config();

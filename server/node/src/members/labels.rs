@@ -8,8 +8,8 @@ use failure::{Failure, Outcome};
 use std::sync::Arc;
 
 impl MemberTopic {
-    /// Sets some labels of a node, or removes those without a value. Copies then move by
-    /// themselves. Returns all its labels.
+    /// Sets some labels of a node, and removes those that come without a value. Copies then move by
+    /// themselves to suit the labels. Returns a sentence with all the node's labels.
     ///
     /// # Errors
     /// If there is no such node, or a label is no valid name. Nothing has changed then.
@@ -22,6 +22,8 @@ impl MemberTopic {
         self.base.until_member().await?;
         let before = self.base.config();
         let (node, info) = find_node(&before, name)?;
+
+        // Try all commands on a copy first, so that a bad label changes nothing.
         let mut after = (*before).clone();
         let commands = labels.iter().map(|(key, value)| {
             Command::Pool(PoolCommand::Label(node, key.clone(), value.clone()))
@@ -38,8 +40,8 @@ impl MemberTopic {
                 .await?;
         }
 
-        let own = after.placement.labels.get(&node).into_iter().flatten();
-        let all = Vec::from_iter(own.map(|(key, value)| format!("{key}={value}")));
+        let new_labels = after.placement.labels.get(&node).into_iter().flatten();
+        let all = Vec::from_iter(new_labels.map(|(key, value)| format!("{key}={value}")));
         if all.is_empty() {
             return Ok(format!("{} has no labels", info.name));
         }

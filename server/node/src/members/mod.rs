@@ -11,6 +11,7 @@ pub mod upgrade;
 
 use crate::base::NodeBase;
 use crate::redundancy::RedundancyTopic;
+use cluster::config::Life;
 use cluster::{Incarnation, NodeId, VecMap, View};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ impl MemberTopic {
         })
     }
 
+    /// Starts the task that removes expired join tokens.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.base.spawn(self.clone().remove_expired_tokens());
     }
@@ -56,6 +58,7 @@ impl MemberTopic {
         };
         let mut views = self.base.cluster.view();
         if views.wait_for(|view| left(view)).await.is_err() {
+            // The node is stopping without having left.
             std::future::pending::<()>().await;
         }
     }
@@ -64,14 +67,15 @@ impl MemberTopic {
     pub fn is_other_restarting(&self) -> bool {
         let config = self.base.config();
         let restarting = self.restarting.lock();
-        restarting
-            .iter()
-            .any(|(node, incarnation)| config.life_of(*node).1 == *incarnation)
+        restarting.iter().any(|(node, announcing)| {
+            let Life(_, current) = config.life_of(*node);
+            current == *announcing
+        })
     }
 
     /// Lets the cluster expect the return of a node that has announced its restart.
     pub(crate) fn hear_of_restart(&self, other: NodeId) {
-        let incarnation = self.base.config().life_of(other).1;
+        let Life(_, incarnation) = self.base.config().life_of(other);
         self.restarting.lock().insert(other, incarnation);
         self.base.cluster.expect_restart(other);
     }

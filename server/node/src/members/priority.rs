@@ -19,7 +19,8 @@ fn describe(priority: Priority) -> &'static str {
 }
 
 impl MemberTopic {
-    /// Changes the priority on all nodes if `new` has one, and describes it.
+    /// Sets the priority between programs and background work on all nodes, if `new` has one.
+    /// Returns a description of the priority that now applies.
     ///
     /// # Errors
     /// If the cluster has no majority.

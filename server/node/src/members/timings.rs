@@ -8,7 +8,8 @@ use failure::{Outcome, bail};
 use reports::answer::Answer;
 
 impl MemberTopic {
-    /// Changes the timing of a cluster that was created with `initial`.
+    /// Changes the cluster's timing to `to`, and waits until the change has ended. `initial` is the
+    /// timing with which the cluster was created.
     ///
     /// # Errors
     /// If a node is down, or the change does not end in time.
@@ -37,18 +38,19 @@ impl MemberTopic {
             return Ok(timeouts.leases);
         }
 
-        let time = timeouts.settling_time();
+        let settling_time = timeouts.settling_time();
         let text = format!(
             "waiting {} s until the longer leases have ended",
-            time.as_secs()
+            settling_time.as_secs()
         );
         let _ = answers.send(Answer::Note { text }).await;
 
-        // A new leader begins the wait again.
-        let limit = time * 2 + timeouts.waits.dead;
+        // A new leader begins the wait again, so allow for two waits and the death of a leader.
+        let limit = settling_time * 2 + timeouts.waits.dead;
         let mut views = self.base.cluster.view();
         let settled = views.wait_for(|view| view.config.timeouts(initial).is_settled());
-        if !matches!(tokio::time::timeout(limit, settled).await, Ok(Ok(()))) {
+        let has_settled = matches!(tokio::time::timeout(limit, settled).await, Ok(Ok(())));
+        if !has_settled {
             bail!(
                 "a change of the timings has begun, but not ended; the cluster ends it by itself \
                  once it has a steady leader; see 'pulsar status' and 'pulsar timings'"

@@ -33,6 +33,8 @@ const EXIT_REFUSED: u8 = 78;
 /// The programs of the nodes that have answered.
 type Programs = VecMap<NodeId, ProgramLevel>;
 
+/// Fails if a node runs a program below [`Level::FLOOR`]. The error has the exit code that keeps
+/// systemd from starting the daemon again.
 fn refuse_older(config: &Config, programs: &Programs) -> Outcome<()> {
     let is_older = |node: &&NodeId| programs[*node].level < Level::FLOOR;
     let older = config.node_names(programs.keys().filter(is_older));
@@ -50,21 +52,25 @@ fn refuse_older(config: &Config, programs: &Programs) -> Outcome<()> {
 
 /// Collects the answers to a node that has not started yet.
 #[derive(Default)]
-struct Answers(Mutex<Programs>);
+struct Answers {
+    programs: Mutex<Programs>,
+}
 
 impl Receiver for Answers {
+    /// Notes the level of the sender's program, and ignores all other messages.
     fn receive(&self, from: Peer, message: Message) {
         if let Ok(Wire::Facts { facts, .. }) = serde_json::from_slice(&message.head)
             && let Ok(program) = serde_json::from_value(facts.into())
         {
-            self.0.lock().insert(from.node, program);
+            self.programs.lock().insert(from.node, program);
         }
     }
 
     fn session_ended(&self, _: NodeId) {}
 }
 
-/// Asks the other nodes of a stored configuration for their programs, before this node starts.
+/// Asks the other nodes of a stored configuration which feature level their programs have, before
+/// this node starts. It waits only a few seconds for silent nodes.
 ///
 /// # Errors
 /// If one of them is older than the last release.
@@ -87,7 +93,7 @@ pub async fn check_programs(transport: &dyn Transport, config: &Config) -> Outco
         }
         tokio::time::sleep(PAUSE).await;
 
-        let programs = answers.0.lock();
+        let programs = answers.programs.lock();
         refuse_older(config, &programs)?;
         silent.retain(|node| !programs.contains_key(node));
     }
@@ -95,8 +101,8 @@ pub async fn check_programs(transport: &dyn Transport, config: &Config) -> Outco
 }
 
 impl MemberTopic {
-    /// Returns once the cluster has reached [`Level::FLOOR`], and raises it if that falls to this
-    /// node.
+    /// Returns once the cluster has reached [`Level::FLOOR`], the lowest feature level at which
+    /// this program serves. This node raises the level itself when it may.
     ///
     /// # Errors
     /// If an older program answers before that.
@@ -120,6 +126,9 @@ impl MemberTopic {
         Ok(())
     }
 
+    /// Whether this node may raise the cluster's level now. `programs` has the nodes that have
+    /// answered. The leader may once a majority has answered. Another node may only in place of a
+    /// leader of the last release.
     async fn may_raise(&self, config: &Config, programs: &Programs) -> bool {
         let me = self.base.cluster.local();
         let has_answered = |node| node == me || programs.contains_key(&node);
@@ -138,15 +147,17 @@ impl MemberTopic {
             return false;
         }
 
-        // The cluster may have risen long ago, and a late command would repeat its side effects.
+        // This node must have caught up with the leader. Otherwise the cluster may have risen long
+        // ago, and a late command would repeat its side effects.
         let facts = self.base.ask::<NodeFacts>(&[leader], ()).await;
-        let applied = facts
+        let leader_digest = facts
             .get(&leader)
             .and_then(|facts| facts.base.findings.digest);
-        applied.is_some_and(|applied| applied.index <= self.base.cluster.position())
+        leader_digest.is_some_and(|digest| digest.index <= self.base.cluster.position())
     }
 
-    /// Ends early if a command fails. The next round then asks again who runs.
+    /// Raises the cluster's level step by step to [`Level::FLOOR`]. It ends early if a command
+    /// fails, and the caller then asks again who runs.
     async fn raise_to_floor(&self) {
         loop {
             let config = self.base.config();
@@ -156,7 +167,8 @@ impl MemberTopic {
 
             tracing::info!("upgrading the cluster from {:?}", config.level);
             if let Err(why) = self.base.cluster.propose(config.raise()).await {
-                return tracing::warn!("the upgrade of the cluster must wait: {why}");
+                tracing::warn!("the upgrade of the cluster must wait: {why}");
+                return;
             }
         }
     }

@@ -11,11 +11,12 @@ use crate::node::Node;
 use std::sync::Arc;
 
 impl Node {
-    /// Begins to answer the other nodes.
+    /// Registers the handlers for the notices and the questions of other nodes. They hold only weak
+    /// references, so they do not keep the node alive.
     pub(super) fn listen(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         self.base.notices.on_notice(Box::new(move |object| {
-            // `None` would end this handler for good.
+            // `None` ends this handler for good, so only a node that is gone returns it.
             let node = weak.upgrade()?;
             Some(Box::pin(async move {
                 if let Some(notice) = Notice::of(object) {
@@ -36,6 +37,7 @@ impl Node {
         self.base.listen(answer, step, probe);
     }
 
+    /// Passes another node's notice to the topic that it concerns.
     async fn act_on(&self, notice: Notice) {
         match notice {
             Notice::Restarting(other) => self.members.hear_of_restart(other),
@@ -47,7 +49,7 @@ impl Node {
         }
     }
 
-    /// Answers a question at once.
+    /// Answers another node's question without waiting for anything.
     fn answer(&self, question: Question) -> Envelope {
         match question {
             Question::Facts => self.facts().seal(),
@@ -90,7 +92,8 @@ impl Node {
             Question::Gc(action) => self.space.answer_gc(action).seal(),
             Question::Promise(promise) => self.space.answer_promise(&promise).seal(),
 
-            // These take time, and come here only if no task can answer them now.
+            // Other handlers answer these, because they take time. They come here only if no such
+            // handler can run now, and get an empty reply.
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => TargetReply::default().seal(),
             Question::Programs(_) => ProgramsReply::default().seal(),

@@ -65,7 +65,8 @@ pub struct Upkeep {
     pub probes: ProbeIntervals,
 }
 
-/// The settings of a shared disk with a block cache of this size.
+/// The settings of a shared disk with a block cache of this size. A quarter as much may be
+/// unwritten, but at least 16 MiB.
 pub fn cache_of(cache_bytes: usize) -> sld::Options {
     sld::Options {
         cache_bytes,
@@ -74,8 +75,8 @@ pub fn cache_of(cache_bytes: usize) -> sld::Options {
     }
 }
 
-/// The settings of the mirror layer beside a block cache of this size. Each disk's tags take an
-/// eighth as much.
+/// The settings of the mirror layer for a node whose block cache has this size. Each disk may cache
+/// tags of an eighth of that size, but at least 4096 blocks of them.
 pub fn tags_beside(cache_bytes: usize) -> MirrorOptions {
     MirrorOptions {
         tag_blocks_max: (cache_bytes / 8 / cluster::BLOCK_SIZE).max(4096),
@@ -94,16 +95,18 @@ impl Node {
             mirror_options,
             sld_options,
             between,
-            inherited: (locks, open),
+            inherited: (saved_locks, open_files),
         } = parts;
 
         // This configuration may be old. The ids of this node's disks are certain only when it is a
         // member in its new incarnation.
         let config = cluster.view().borrow().config.clone();
         let id_of = |uuid| (uuid, disk_id(&config, cluster.local(), &uuid));
-        let own = devices.iter().map(|device| id_of(device.uuid)).collect();
-        let paths = devices.iter();
-        let paths = paths.map(|own| (own.uuid, own.name.clone())).collect();
+        let own_disks = devices.iter().map(|device| id_of(device.uuid)).collect();
+        let paths = devices
+            .iter()
+            .map(|device| (device.uuid, device.name.clone()))
+            .collect();
         let SortedDevices { known, new } = SortedDevices::of(devices, &config, cluster.local());
 
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
@@ -111,11 +114,12 @@ impl Node {
         let mirrors = between.mirrors(mirror.mirrors());
         let planted = sld_options.planted;
         let sld = Sld::start(cluster.clone(), mirrors, sld_options);
-        sld.keep_open(&open);
+        sld.keep_open(&open_files);
 
-        let locks = sld::Locks::resume(cluster.clone(), locks, host.grant_store(), planted);
+        let locks = sld::Locks::resume(cluster.clone(), saved_locks, host.grant_store(), planted);
         let notices = sld::Notices::start(cluster.clone());
-        notices.defer_answers(open.iter().copied().collect());
+        // Questions about the inherited files must wait until their mounts have handlers.
+        notices.defer_answers(open_files.iter().copied().collect());
 
         let layers = Layers {
             cluster,
@@ -124,13 +128,14 @@ impl Node {
             locks,
             notices,
         };
-        let node = Node::compose(NodeBase::new(layers, deciders, host, paths), own);
+        let node = Node::compose(NodeBase::new(layers, deciders, host, paths), own_disks);
         node.listen();
         node.start_topics(&*between, new);
         Ok(node)
     }
 
-    /// Gives each topic those below it that it needs.
+    /// Creates the topics, each after those that it needs. `own_disks` has the UUID of each of this
+    /// node's devices, with its id if the configuration knows it.
     fn compose(base: Arc<NodeBase>, own_disks: BTreeMap<[u8; 16], Option<DiskId>>) -> Arc<Node> {
         let health = HealthTopic::new(&base);
         let mounts = MountTopic::new(&base, &health);
@@ -156,6 +161,7 @@ impl Node {
 
     /// Starts the tasks that a node needs even without upkeep.
     fn start_topics(self: &Arc<Self>, between: &dyn Between, new_devices: Vec<Device>) {
+        // After an absence, the shared disk asks the others whether its changes and locks can stay.
         let peers = between.absence_peers(self.mounts.absence_peers());
         self.sld()
             .keep_across_absences(self.base.locks.clone(), peers);

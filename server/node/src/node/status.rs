@@ -15,6 +15,8 @@ use tokio::time::sleep;
 /// A daemon that is not in the majority after this time counts as cut off. Admission can wait for
 /// the old daemon's lease.
 const STARTING_MAX: Duration = Duration::from_secs(15);
+/// The end of the lease of a daemon that has never had one.
+const NO_LEASE_YET: cluster::Instant = cluster::Instant(0);
 
 impl Node {
     /// Records the address of the status page.
@@ -43,8 +45,9 @@ impl Node {
         while let Some(node) = weak.upgrade() {
             let facts = node.health.ask_others().await;
             node.base.hear_of_clocks(&facts);
-            for (other, told) in &facts {
-                node.disks.hear_of_devices(*other, &told.disks.inventory);
+            for (other, node_facts) in &facts {
+                node.disks
+                    .hear_of_devices(*other, &node_facts.disks.inventory);
             }
 
             drop(node);
@@ -52,20 +55,21 @@ impl Node {
         }
     }
 
-    /// Whether this daemon has just started, and still waits for its first lease. The lease follows
-    /// the membership.
+    /// Whether this daemon has just started, and still waits to become a member or to get its first
+    /// lease. Such a node must not look cut off.
     fn is_starting(&self) -> bool {
         let was_member = self.base.was_member();
         let is_member = self.cluster().view().borrow().member;
         let is_entering = if is_member {
-            self.cluster().lease_until() == cluster::Instant(0)
+            self.cluster().lease_until() == NO_LEASE_YET
         } else {
             !was_member
         };
         is_entering && self.base.uptime() < STARTING_MAX
     }
 
-    /// The status report.
+    /// Builds the report of `pulsar status` from the facts of this node, and of all others that
+    /// answer.
     pub async fn status(&self, mounts: Vec<MountInfo>) -> Status {
         // This comes first, so that a start that ends meanwhile cannot make the node look cut off.
         let is_starting = self.is_starting();
@@ -114,16 +118,18 @@ impl Node {
         facts
     }
 
-    /// Waits for all that takes time at once. Returns the facts of the other nodes that answer.
+    /// Fills in the parts of `facts` that need other nodes: the space, the healing, and the failed
+    /// saves. Returns the facts of the other nodes that answer. All questions run at the same time,
+    /// and a node that is cut off asks neither for facts nor for the space.
     async fn ask_cluster(&self, view: &View, facts: &mut Facts) -> VecMap<NodeId, NodeFacts> {
-        let is_current = view.member && facts.lease_valid;
-        let asked = if is_current {
+        let is_connected = view.member && facts.lease_valid;
+        let asked = if is_connected {
             other_nodes(view)
         } else {
             Vec::new()
         };
         let space = async {
-            if is_current {
+            if is_connected {
                 self.space.usage_by_name(&view.config).await
             } else {
                 BTreeMap::new()
@@ -143,7 +149,8 @@ impl Node {
         answers
     }
 
-    /// Adds the facts of the other nodes, and then this node's own.
+    /// Adds the `answers` of the other nodes to `facts`, and then this node's own facts. The topics
+    /// also learn of the losses and the devices in them.
     fn add_nodes(&self, view: &View, answers: VecMap<NodeId, NodeFacts>, facts: &mut Facts) {
         // A node that gives no answer now may have told of its stalls before.
         for other in other_nodes(view) {
@@ -154,10 +161,11 @@ impl Node {
 
         let own = self.facts();
         facts.stalled_s = own.health.progress.stalled_s;
-        for (node, told) in answers.into_iter().chain([(view.me, own)]) {
-            self.damage.hear_of_losses(&told.damage.loss_marks);
-            self.disks.hear_of_devices(node, &told.disks.inventory);
-            facts.add_node(node, told);
+        for (node, node_facts) in answers.into_iter().chain([(view.me, own)]) {
+            self.damage.hear_of_losses(&node_facts.damage.loss_marks);
+            self.disks
+                .hear_of_devices(node, &node_facts.disks.inventory);
+            facts.add_node(node, node_facts);
         }
         facts.inventory = self.disks.inventory();
     }

@@ -16,8 +16,9 @@ const CONFIG_TIME_MAX: Duration = Duration::from_secs(5);
 const TIMERS_TIME_MAX: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Flushes the writes of all nodes. Call this once local writes have stopped. If all nodes stop
-    /// together, the last ones have no majority left to flush to.
+    /// Makes all nodes flush their writes, and waits a limited time for that. Call this once local
+    /// writes have stopped. The others flush too, because if all nodes stop together, the last ones
+    /// have no majority left to flush to.
     pub async fn take_leave(&self) {
         self.mounts.finish_end();
         let flush_all = async {
@@ -28,17 +29,18 @@ impl Node {
         };
 
         // Without a majority nothing can be made durable, so there is no point in waiting.
-        let done = tokio::select! {
+        let has_flushed = tokio::select! {
             biased;
             () = flush_all => true,
             () = tokio::time::sleep(LEAVING_MAX) => false,
             () = self.until_cut_off() => false,
         };
-        if !done {
+        if !has_flushed {
             tracing::warn!("not every node flushed its data before this node stopped");
         }
     }
 
+    /// Returns once this node has had no lease for [`CUT_OFF_POLLS`] checks in a row.
     async fn until_cut_off(&self) {
         let mut polls_without_lease = 0;
         while polls_without_lease < CUT_OFF_POLLS {
@@ -51,7 +53,8 @@ impl Node {
         }
     }
 
-    /// Stops the tasks that were started here. They would otherwise keep the node alive.
+    /// Stops the node's background tasks, which would otherwise keep it alive, and closes its file
+    /// systems. It flushes nothing.
     pub fn halt(&self) {
         self.base.abort_tasks();
         self.space.stop_collector();
@@ -67,8 +70,8 @@ impl Node {
         }
     }
 
-    /// Closes this node's disks, with every block at its home and the newest configuration on each.
-    /// It also saves the timers, and needs no other node.
+    /// Closes this node's disks, after it has written the newest configuration to each and moved
+    /// every block from the log to its home. It also saves the timers, and needs no other node.
     pub async fn close_disks(&self) {
         let written = self.base.mirror.until_config_is_on_own_disks();
         if tokio::time::timeout(CONFIG_TIME_MAX, written)

@@ -3,8 +3,8 @@
 use crate::base::{Answers, find_fs, tell};
 use crate::planted::{self, Bug};
 use crate::snapshots::replication::roles::next_run;
-use crate::snapshots::scopes::sort_paths;
-use crate::snapshots::{SnapshotTopic, restores};
+use crate::snapshots::scopes::{PreparedScope, sort_paths};
+use crate::snapshots::{SnapshotTopic, WHOLE_FS, restores};
 use cluster::config::{
     Config, Expiry, Level, Life, Origin, RetentionCommand, Schedule, ScheduleEdit, ScopedSchedule,
     Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Title, Work,
@@ -21,15 +21,17 @@ use reports::status::{BLOCK, SCHEMA_VERSION, node_name};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The other places are for snapshots by hand, and for replications.
+/// The most snapshots that the schedules of a file system may keep together. The remaining places
+/// are for manual snapshots and for replications.
 const SCHEDULED_MAX: u32 = 200;
 
+/// The numbers of the snapshots that `names` select. `fs` names the file system in the error.
 fn find(fs: &str, all: &Snapshots, names: &[String]) -> Outcome<VecSet<SnapshotPoint>> {
     select(all, names)
         .map_err(|why| Failure::new(format!("{fs} {why}; see 'pulsar snapshot list {fs}'")))
 }
 
-fn word(work: Work) -> &'static str {
+fn command_name(work: Work) -> &'static str {
     match work {
         Work::Send => "send",
         Work::Restore | Work::RestoreCommand => "restore",
@@ -39,7 +41,8 @@ fn word(work: Work) -> &'static str {
     }
 }
 
-fn sum_of(schedule: Schedule) -> u32 {
+/// The most snapshots that a schedule keeps, over all its periods.
+fn total_kept(schedule: Schedule) -> u32 {
     let Schedule {
         hourly,
         daily,
@@ -50,23 +53,24 @@ fn sum_of(schedule: Schedule) -> u32 {
     [hourly, daily, weekly, monthly].map(u32::from).iter().sum()
 }
 
-/// Fails unless the schedule with these paths can keep so many snapshots beside the others.
-fn require_numbers(config: &Config, id: FsId, paths: &[String], new: Schedule) -> Outcome<()> {
-    let sum = sum_of(new);
+/// Fails if the `new` schedule for `paths` would keep no snapshot, or if it would keep too many,
+/// alone or together with the other running schedules of the file system.
+fn require_within_limit(config: &Config, id: FsId, paths: &[String], new: Schedule) -> Outcome<()> {
+    let sum = total_kept(new);
     if !(1..=SCHEDULED_MAX).contains(&sum) {
         bail!("a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off pauses it");
     }
 
-    let mut others = 0;
-    for (own_paths, periods) in schedule::running(config, id) {
-        if own_paths != paths {
-            others += sum_of(periods.schedule);
+    let mut others_total = 0;
+    for (running_paths, periods) in schedule::running(config, id) {
+        if running_paths != paths {
+            others_total += total_kept(periods.schedule);
         }
     }
-    if sum + others > SCHEDULED_MAX {
+    if sum + others_total > SCHEDULED_MAX {
         bail!(
             "all schedules of a file system keep at most {SCHEDULED_MAX} snapshots together, and \
-             the others keep {others}; lower some numbers, or give one schedule several paths"
+             the others keep {others_total}; lower some numbers, or give one schedule several paths"
         );
     }
     Ok(())
@@ -119,25 +123,31 @@ fn require_deletable(
 fn users_of(config: &Config, id: FsId, number: SnapshotPoint) -> Vec<String> {
     let mut users = VecSet::new();
     for (life, work) in config.retention_of(id).work_on(number) {
-        // The record of a restore says more than the hold that a dead daemon has left.
-        if work != Work::RestoreCommand || !config.has_ended(life) {
+        // The record of a restore, which follows below, says more than a dead daemon's hold.
+        let is_of_dead_restore = work == Work::RestoreCommand && config.has_ended(life);
+        if !is_of_dead_restore {
             let Life(node, _) = life;
-            users.insert(format!("{} on {}", word(work), node_name(config, node)));
+            users.insert(format!(
+                "{} on {}",
+                command_name(work),
+                node_name(config, node)
+            ));
         }
     }
     users.extend(restores::holders_of(config, id, number));
     users.to_vec()
 }
 
-/// What a snapshot of directories does if they cannot have one of their own.
+/// The behaviour of `snapshot create` if the directories cannot have a snapshot of their own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fallback {
     Fail,
     CoverAllFiles,
 }
 
-/// What a schedule keeps, as the rest of a sentence.
-fn keeps(schedule: Schedule, at: Option<&TimeOfDay>) -> String {
+/// Says how many snapshots a schedule keeps, and when its days begin. The caller puts the subject
+/// of the sentence in front.
+fn describe_schedule(schedule: Schedule, at: Option<&TimeOfDay>) -> String {
     let Schedule {
         hourly,
         daily,
@@ -153,7 +163,8 @@ fn keeps(schedule: Schedule, at: Option<&TimeOfDay>) -> String {
 }
 
 impl SnapshotTopic {
-    /// Carries out an order for the snapshots of a file system.
+    /// Carries out a `pulsar snapshot` command. A long outage of the file system ends it with an
+    /// error.
     pub async fn order_snapshots(
         self: &Arc<Self>,
         fs: &str,
@@ -164,6 +175,7 @@ impl SnapshotTopic {
             .await
     }
 
+    /// Passes an order to the function that carries it out.
     async fn follow_order(
         self: &Arc<Self>,
         fs: &str,
@@ -172,7 +184,7 @@ impl SnapshotTopic {
     ) -> Outcome<Answer> {
         match order {
             SnapshotOrder::Create(name) => {
-                self.create_snapshot(fs, name, &[], Fallback::Fail, answers)
+                self.create_snapshot(fs, name, WHOLE_FS, Fallback::Fail, answers)
                     .await
             }
             SnapshotOrder::CreateScoped {
@@ -234,7 +246,8 @@ impl SnapshotTopic {
         }
     }
 
-    /// Takes a snapshot of some directories, or without any of the whole file system.
+    /// Takes a snapshot of the directories in `paths`, or of the whole file system if `paths` is
+    /// empty. Without a `name`, it makes one up.
     async fn create_snapshot(
         self: &Arc<Self>,
         fs: &str,
@@ -246,31 +259,12 @@ impl SnapshotTopic {
         let now_s = self.base.checked_date_s().await;
         let name =
             name.unwrap_or_else(|| schedule::name_for(paths, now_s, self.base.host.random()));
-        let mut scope = None;
-        if !paths.is_empty() {
-            // A bad name must not wait for the search of a large directory.
-            let title = Title {
-                name: name.clone(),
-                ..Title::default()
-            };
-            let config = self.base.config();
-            let admitted = config.admit_snapshot(find_fs(&config, fs)?, &title, None);
-            admitted.map_err(Failure::new)?;
-
-            // The driver of the volumes would print each step as a line of its own.
-            let mut progress = |text: &str, done, total| {
-                if fallback == Fallback::Fail {
-                    tell(answers)(text, done, total);
-                }
-            };
-            match self.prepare_scope(fs, paths, &mut progress).await? {
-                Ok(prepared) => scope = Some(prepared),
-                Err(why) if fallback == Fallback::CoverAllFiles => {
-                    tracing::info!("{fs}@{name} covers all files: {why}")
-                }
-                Err(why) => return Err(why),
-            }
-        }
+        let scope = if paths.is_empty() {
+            None
+        } else {
+            self.scope_for_command(fs, &name, paths, fallback, answers)
+                .await?
+        };
 
         let origin = Origin::Manual;
         let taken = match scope {
@@ -280,6 +274,44 @@ impl SnapshotTopic {
         Ok(Answer::done(format!("{fs}@{}", taken.title.name)))
     }
 
+    /// Prepares some directories for the snapshot `name`. Returns `None` if the snapshot falls back
+    /// to covering all files.
+    async fn scope_for_command(
+        self: &Arc<Self>,
+        fs: &str,
+        name: &str,
+        paths: &[String],
+        fallback: Fallback,
+        answers: &Answers,
+    ) -> Outcome<Option<PreparedScope>> {
+        // A bad name must not wait for the search of a large directory.
+        let title = Title {
+            name: name.to_owned(),
+            ..Title::default()
+        };
+        let config = self.base.config();
+        let admitted = config.admit_snapshot(find_fs(&config, fs)?, &title, None);
+        admitted.map_err(Failure::new)?;
+
+        // A caller that allows the fallback gets no progress, because the driver of the volumes
+        // would print each step as a line of its own.
+        let mut progress = |text: &str, done, total| {
+            if fallback == Fallback::Fail {
+                tell(answers)(text, done, total);
+            }
+        };
+        match self.prepare_scope(fs, paths, &mut progress).await? {
+            Ok(prepared) => Ok(Some(prepared)),
+            Err(why) if fallback == Fallback::CoverAllFiles => {
+                tracing::info!("{fs}@{name} covers all files: {why}");
+                Ok(None)
+            }
+            Err(why) => Err(why),
+        }
+    }
+
+    /// Builds the report of `snapshot list`. With `with_space`, it first counts the blocks that the
+    /// snapshots hold, which can take long.
     async fn list_snapshots(
         &self,
         name: &str,
@@ -299,7 +331,7 @@ impl SnapshotTopic {
         let held = held.transpose().context(|| {
             format!("cannot count the blocks of the snapshots of {name}; try --no-space")
         })?;
-        let frees = |numbers| {
+        let bytes_freed_by = |numbers| {
             held.as_ref()
                 .map(|held| held.freed_by(&numbers, all) * BLOCK)
         };
@@ -308,7 +340,7 @@ impl SnapshotTopic {
             name: snapshot.title.name.clone(),
             uuid: hex(&snapshot.title.uuid),
             taken: snapshot.title.taken,
-            frees_bytes: frees([snapshot.number].into()),
+            frees_bytes: bytes_freed_by([snapshot.number].into()),
             held_by: all.holder(snapshot).map(String::from),
             holds: retention
                 .tags_of(snapshot.number)
@@ -335,7 +367,7 @@ impl SnapshotTopic {
             schema_version: SCHEMA_VERSION,
             now: Some(now_s),
             snapshots: all.shown().map(status).collect(),
-            held_bytes: frees(all.shown().map(|snapshot| snapshot.number).collect()),
+            held_bytes: bytes_freed_by(all.shown().map(|snapshot| snapshot.number).collect()),
             is_freeing: all.unswept.is_some(),
             is_freeing_unasked: all.unswept.is_some() && !retention.owes_space,
             schedule: all.schedule,
@@ -347,6 +379,8 @@ impl SnapshotTopic {
         })
     }
 
+    /// Deletes the snapshots `names` of the file system `name`, and frees their space. It deletes
+    /// none if one of them is still needed. A dry run only says how much space that would free.
     async fn delete_named(
         &self,
         name: &str,
@@ -388,14 +422,15 @@ impl SnapshotTopic {
 
         Ok(match self.free_deleted(name, &mut tell(answers)).await {
             Ok(0) => format!("deleted {list}"),
-            Ok(skipped) => format!(
-                "deleted {list}; {skipped} damaged files keep their old blocks: run 'pulsar fsck \
+            Ok(damaged) => format!(
+                "deleted {list}; {damaged} damaged files keep their old blocks: run 'pulsar fsck \
                  {name}'"
             ),
             Err(why) => format!("deleted {list}; the cluster frees the space later ({why})"),
         })
     }
 
+    /// Protects the snapshots `names` of the file system `name` from deletion, under a tag.
     async fn hold_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
         let config = self.base.config();
@@ -410,6 +445,8 @@ impl SnapshotTopic {
             .map(|()| text)
     }
 
+    /// Takes a tag from those of the snapshots `names` that have it. The reply also names the ones
+    /// that the cluster will now delete, because only the tag has kept them.
     async fn release_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
         let config = self.base.config();
@@ -419,7 +456,7 @@ impl SnapshotTopic {
             config
                 .retention_of(id)
                 .tags_of(*number)
-                .any(|own| own == tag)
+                .any(|present| present == tag)
         });
 
         if numbers.is_empty() {
@@ -432,27 +469,26 @@ impl SnapshotTopic {
         self.change_retention(id, RetentionCommand::Release(numbers.clone(), tag))
             .await?;
         let surplus = self.thinned(&config, id);
-        let has_expired = |own: &Snapshot| {
-            self.with_expiries(&config, id, |expiries| expiries.left_s(own)) == Some(0)
+        let has_expired = |snapshot: &Snapshot| {
+            self.with_expiries(&config, id, |expiries| expiries.left_s(snapshot)) == Some(0)
         };
         let text = format!("released {}", names_of(all, &numbers));
         let after = self.base.config();
 
-        numbers.retain(|snapshot_point| {
-            surplus.contains(snapshot_point)
-                || all.numbered(*snapshot_point).is_some_and(has_expired)
+        let mut to_be_deleted = numbers;
+        to_be_deleted.retain(|number| {
+            surplus.contains(number) || all.numbered(*number).is_some_and(has_expired)
         });
-        numbers.retain(|snapshot_point| !after.retention_of(id).holds(*snapshot_point));
-        Ok(if numbers.is_empty() {
-            text
-        } else {
-            format!(
-                "{text}; the cluster now deletes {}",
-                names_of(all, &numbers)
-            )
-        })
+        to_be_deleted.retain(|number| !after.retention_of(id).holds(*number));
+        if to_be_deleted.is_empty() {
+            return Ok(text);
+        }
+        let list = names_of(all, &to_be_deleted);
+        Ok(format!("{text}; the cluster now deletes {list}"))
     }
 
+    /// Pauses the schedule of the whole file system. A replica's default schedule is removed
+    /// instead.
     async fn pause_schedule(&self, name: &str) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
         let config = self.base.config();
@@ -473,6 +509,8 @@ impl SnapshotTopic {
         })
     }
 
+    /// Sets the schedule that an edit describes: one for its directories, or that of the whole file
+    /// system if it has no paths.
     async fn edit_schedule(
         self: &Arc<Self>,
         name: &str,
@@ -488,6 +526,7 @@ impl SnapshotTopic {
                 .await;
         }
 
+        // The time at which the days begin is passed on only if the edit changes it.
         let at = new.at.unwrap_or_default();
         let old_at = edit.seen.clone().map(|seen| seen.at).unwrap_or_default();
         let new_at = (at != old_at).then_some(at);
@@ -495,7 +534,8 @@ impl SnapshotTopic {
             .await
     }
 
-    /// Proposes the change of a schedule. With an `edit`, it undoes no change of another node.
+    /// Proposes the change of a schedule. With an `edit`, it fails if somebody else has changed the
+    /// schedule since the command read it.
     async fn store_schedule(
         &self,
         id: FsId,
@@ -517,6 +557,8 @@ impl SnapshotTopic {
         self.change_retention(id, command).await
     }
 
+    /// Sets the schedule of the whole file system, and follows it at once. `at` is a new time for
+    /// the beginning of its days.
     async fn set_schedule(
         self: &Arc<Self>,
         name: &str,
@@ -525,19 +567,19 @@ impl SnapshotTopic {
         edit: Option<ScheduleEdit>,
     ) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
-        require_numbers(&self.base.config(), id, &[], schedule)?;
+        require_within_limit(&self.base.config(), id, WHOLE_FS, schedule)?;
         self.base.until_member().await?;
         self.store_schedule(id, RetentionCommand::Schedule(schedule, at), edit)
             .await?;
 
         let at = self.base.config().retention_of(id).at.clone();
-        let text = format!("{name} {}", keeps(schedule, at.as_ref()));
-        Ok(self.begin_schedule(id, name, &[], text).await)
+        let text = format!("{name} {}", describe_schedule(schedule, at.as_ref()));
+        Ok(self.begin_schedule(id, name, WHOLE_FS, text).await)
     }
 
-    /// Follows a schedule that was just set, and adds a failure to the text about it. `status`
-    /// measures a schedule's delay from its last snapshot, so only this can tell that the first one
-    /// fails.
+    /// Follows a schedule that was just set, and returns the reply `text`. If the schedule's first
+    /// snapshot fails, it appends the reason. `status` cannot show that failure, because it
+    /// measures a schedule's delay from its last snapshot.
     async fn begin_schedule(
         self: &Arc<Self>,
         id: FsId,
@@ -553,6 +595,8 @@ impl SnapshotTopic {
         }
     }
 
+    /// Sets or pauses the schedule for some directories. Unless it is paused, this checks that the
+    /// directories can have a snapshot, and follows the schedule at once.
     async fn set_scoped_schedule(
         self: &Arc<Self>,
         name: &str,
@@ -577,33 +621,38 @@ impl SnapshotTopic {
             ));
         }
 
-        require_numbers(&self.base.config(), id, &new.paths, new.schedule)?;
+        require_within_limit(&self.base.config(), id, &new.paths, new.schedule)?;
         // A new schedule needs all its directories, and an existing one at least one of them.
         let config = self.base.config();
-        let mut needed = Vec::new();
-        if config
+        let exists = config
             .snapshots_of(id)
             .scoped_schedule(&new.paths)
-            .is_some()
-        {
+            .is_some();
+        let mut needed = Vec::new();
+        if exists {
             needed = sort_paths(&fs, name, &new.paths).await?.fit;
         }
         if needed.is_empty() {
             needed.clone_from(&new.paths);
         }
 
-        // The scope keeps its quotas from removal, until the schedule itself does that.
+        // Nobody can remove the directories' quotas while the scope lives. After that, the stored
+        // schedule protects them.
         let scope = self.find_scope(name, &needed, &mut tell(answers)).await??;
         self.store_schedule(id, command, edit).await?;
         drop(scope);
 
-        let text = format!("{subject} {}", keeps(new.schedule, new.at.as_ref()));
+        let text = format!(
+            "{subject} {}",
+            describe_schedule(new.schedule, new.at.as_ref())
+        );
         if self.base.config().snapshots_of(id).sites.is_read_only() {
             return Ok(format!("{text}, but takes none while {name} is a replica"));
         }
         Ok(self.begin_schedule(id, name, &new.paths, text).await)
     }
 
+    /// Removes the schedule for these directories. Its snapshots stay.
     async fn remove_schedule(&self, name: &str, paths: Vec<String>) -> Outcome<String> {
         let (id, _) = self.mounts.filesystem(name).await?;
         let list = paths.join(", ");

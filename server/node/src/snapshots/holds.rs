@@ -53,19 +53,26 @@ impl Drop for SnapshotHold {
     }
 }
 
-/// The snapshots that two sites no longer need, after a stream between them has arrived.
+/// The snapshots that two sites no longer need, after a stream between them has arrived. The stream
+/// has brought the snapshot `to`, as the changes since `from` if there is one.
 fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet<SnapshotPoint> {
-    let is_superseded =
-        |own: &&Snapshot| match from.filter(|from| from.title.origin == own.title.origin) {
-            _ if own.number >= to.number => false,
-            _ if own.title.origin == to.title.origin => true,
-            // The direction has turned. A later snapshot that has arrived here may be the common
-            // one with a third site.
-            Some(from) => {
-                own.number <= from.number || matches!(own.title.origin, Origin::Replication(_))
-            }
-            None => false,
-        };
+    let is_superseded = |snapshot: &&Snapshot| {
+        let origin = &snapshot.title.origin;
+        if snapshot.number >= to.number {
+            return false;
+        }
+        if *origin == to.title.origin {
+            return true;
+        }
+
+        // If `from` has another origin than `to`, the direction has turned, and the snapshots of
+        // the old direction go too. But one that has arrived here after `from` stays, because it
+        // may be the common one with a third site.
+        let was_sent = matches!(origin, Origin::Replication(_));
+        from.is_some_and(|from| {
+            *origin == from.title.origin && (snapshot.number <= from.number || was_sent)
+        })
+    };
     all.shown()
         .filter(is_superseded)
         .map(|snapshot| snapshot.number)
@@ -81,7 +88,7 @@ impl SnapshotTopic {
         hold
     }
 
-    /// Holds a snapshot for work that must not wait.
+    /// Holds a snapshot, and returns at once. The cluster learns of the hold a moment later.
     pub fn hold_snapshot_soon(&self, fs: FsId, number: SnapshotPoint, work: Work) -> SnapshotHold {
         let hold = Hold { fs, number, work };
         self.holds.all.lock().push(hold);
@@ -113,7 +120,8 @@ impl SnapshotTopic {
         })
     }
 
-    /// Makes the configuration show the guards of a file system.
+    /// Records in the configuration which snapshots of a file system this daemon holds now, unless
+    /// the record is current.
     pub async fn record_holds(&self, fs: FsId) {
         let _lock = self.holds.recording.lock().await;
         let view = self.base.cluster.view().borrow().clone();
@@ -126,21 +134,20 @@ impl SnapshotTopic {
             }
         }
 
-        let is_known = config
-            .retention_of(fs)
-            .work
-            .get(&life)
-            .map_or(held.is_empty(), |known| *known == held);
+        let is_recorded = match config.retention_of(fs).work.get(&life) {
+            Some(recorded) => *recorded == held,
+            None => held.is_empty(),
+        };
 
         // Before this node is a member, the configuration shows the incarnation of its predecessor.
-        if !is_known && view.member {
+        if !is_recorded && view.member {
             // The cluster refuses this only if the file system is gone.
             let record = PoolCommand::Retention(fs, RetentionCommand::Work(life, held));
             let _ = self.base.commit(Command::Pool(record)).await;
         }
     }
 
-    /// Records the guards until the node stops.
+    /// Records this daemon's holds whenever they or the configuration change, until the node stops.
     pub(super) async fn follow_holds(self: Arc<Self>) {
         let mut views = self.base.cluster.view();
         loop {
@@ -156,8 +163,9 @@ impl SnapshotTopic {
         }
     }
 
-    /// Notes that a stream has arrived whole, at this site or at the other. The earlier snapshots
-    /// of both directions get a date.
+    /// Notes that both sites now have the snapshot `to`, because a stream from `from` has arrived
+    /// whole at one of them. The earlier snapshots of both directions get an expiry date, if they
+    /// wait for one.
     pub async fn note_common(
         &self,
         fs: FsId,
@@ -170,11 +178,10 @@ impl SnapshotTopic {
         if numbers.is_empty() {
             return Ok(());
         }
-        self.change_retention(
-            fs,
-            RetentionCommand::Expire(numbers, self.base.date_s().saturating_add(LIFETIME_S)),
-        )
-        .await
+
+        let expires_s = self.base.date_s().saturating_add(LIFETIME_S);
+        self.change_retention(fs, RetentionCommand::Expire(numbers, expires_s))
+            .await
     }
 }
 

@@ -1,8 +1,8 @@
 //! The work for snapshots that needs no command. The lowest node that is up does it.
 
 use crate::base::jobs::{RETRY, Recurring};
-use crate::snapshots::SnapshotTopic;
 use crate::snapshots::schedules::DeletionCause;
+use crate::snapshots::{SnapshotTopic, WHOLE_FS};
 use cluster::config::{Config, Life, RetentionCommand, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecSet};
 use failure::Outcome;
@@ -23,16 +23,23 @@ const HOLDS_OUTLAST: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Job {
+    /// Follows the schedule of the whole file system.
     Schedule,
-    /// The first snapshot of a large directory takes long, and must not delay a whole one.
+    /// Follows the schedules for directories. The first snapshot of a large directory takes long,
+    /// and must not delay a whole one.
     ScopedSchedules,
+    /// Deletes the hidden snapshots of daemons that have ended.
     Abandon,
+    /// Frees the blocks of deleted snapshots.
     Sweep,
+    /// Deletes the expired snapshots.
     Expire,
+    /// Releases the holds of daemons that have ended.
     Release,
 }
 
-/// The passing snapshots whose daemons have ended.
+/// The hidden snapshots that a daemon took for a count or a comparison, and left behind when it
+/// ended.
 fn abandoned(config: &Config, snapshots: &Snapshots) -> VecSet<SnapshotPoint> {
     let abandoned = snapshots.all.iter().filter(|snapshot| {
         snapshot
@@ -71,11 +78,18 @@ impl Recurring for Job {
     ];
 
     fn is_due(self, topic: &SnapshotTopic, config: &Config, id: FsId) -> bool {
+        let is_lowest_node = config.up().first() == Some(&topic.base.cluster.local());
+        if !is_lowest_node {
+            return false;
+        }
+
         let snapshots = config.snapshots_of(id);
         match self {
-            _ if config.up().first() != Some(&topic.base.cluster.local()) => false,
             Job::Schedule => snapshots.schedule.is_some(),
-            Job::ScopedSchedules => snapshots.scoped_schedules.iter().any(|own| !own.is_paused),
+            Job::ScopedSchedules => snapshots
+                .scoped_schedules
+                .iter()
+                .any(|scoped| !scoped.is_paused),
             Job::Abandon => !abandoned(config, snapshots).is_empty(),
             Job::Sweep => snapshots.unswept.is_some(),
             Job::Expire => !expired(topic, config, id).is_empty(),
@@ -83,8 +97,8 @@ impl Recurring for Job {
         }
     }
 
-    /// The pause after a failure. A snapshot point slows the writers while it tries, so a schedule
-    /// leaves them most of the time.
+    /// The pause after a failed attempt that has taken the time `tried`. The attempts at a snapshot
+    /// slow the writers, so a schedule pauses four times as long as it has tried, within limits.
     fn pause_after(self, tried: Duration) -> Duration {
         if matches!(self, Job::Schedule | Job::ScopedSchedules) {
             (4 * tried).clamp(RETRY, RETRY_MAX)
@@ -108,7 +122,7 @@ impl Recurring for Job {
         let (id, _) = topic.mounts.filesystem(name).await?;
 
         match self {
-            Job::Schedule => topic.follow_schedule(name, &[]).await,
+            Job::Schedule => topic.follow_schedule(name, WHOLE_FS).await,
             Job::ScopedSchedules => topic.follow_scoped_schedules(id, name).await,
             Job::Abandon => {
                 let config = topic.base.config();
@@ -124,26 +138,30 @@ impl Recurring for Job {
 }
 
 impl SnapshotTopic {
+    /// Frees the blocks of deleted snapshots, and adds an event if damaged files keep theirs.
     async fn sweep_deleted(&self, name: &str) -> Outcome<()> {
         sleep(SWEEP_DELAY).await;
 
-        let skipped = self.free_deleted(name, &mut |_, _, _| {}).await?;
-        if skipped > 0 {
+        let damaged = self.free_deleted(name, &mut |_, _, _| {}).await?;
+        if damaged > 0 {
             let text = format!(
-                "{skipped} damaged files keep the blocks of deleted snapshots; run 'pulsar fsck \
+                "{damaged} damaged files keep the blocks of deleted snapshots; run 'pulsar fsck \
                  {name}'"
             );
-            self.base.events.add(Kind::Task, true, text);
+            let is_bad = true;
+            self.base.events.add(Kind::Task, is_bad, text);
         }
         Ok(())
     }
 
+    /// Deletes the expired snapshots. A replica's schedule may first take over those that were
+    /// received.
     async fn delete_expired(&self, id: FsId, name: &str) -> Outcome<()> {
         let config = self.base.config();
         let due = expired(self, &config, id);
         let has_schedule = Periods::of(&config, id).is_some();
 
-        // The schedule of a replica may want a snapshot whose date comes before the next run.
+        // The next run would offer a received snapshot to the schedule, but it may expire first.
         for snapshot in config.snapshots_of(id).shown() {
             if has_schedule && due.contains(&snapshot.number) && snapshot.has_arrived_whole() {
                 self.retire_received(id, snapshot).await?;
@@ -155,12 +173,15 @@ impl SnapshotTopic {
             .await
     }
 
+    /// Releases the snapshots that ended incarnations still hold, after a wait of
+    /// [`HOLDS_OUTLAST`].
     async fn release_ended_holds(&self, id: FsId) -> Outcome<()> {
         let ended = ended_holders(&self.base.config(), id);
         sleep(HOLDS_OUTLAST).await;
 
         for life in ended {
-            let release = RetentionCommand::Work(life, VecSet::new());
+            let no_holds = VecSet::new();
+            let release = RetentionCommand::Work(life, no_holds);
             self.change_retention(id, release).await?;
         }
         Ok(())

@@ -30,6 +30,9 @@ use reports::snapshots::RefusedSchedule;
 use reports::status::facts::{SnapshotFacts, Targets};
 use std::sync::{Arc, Weak};
 
+/// The paths of a snapshot or a schedule that covers the whole file system.
+const WHOLE_FS: &[String] = &[];
+
 /// The snapshots of all file systems.
 pub struct SnapshotTopic {
     base: Arc<NodeBase>,
@@ -39,6 +42,7 @@ pub struct SnapshotTopic {
     refused_schedules: Mutex<Vec<RefusedSchedule>>,
     /// The targets of replications that have answered this daemon.
     contacts: Mutex<Targets>,
+    /// The runs of replications that this daemon has announced.
     runs: Mutex<Vec<Weak<OwnRun>>>,
 }
 
@@ -54,12 +58,14 @@ impl SnapshotTopic {
         })
     }
 
+    /// Starts the recurring jobs, and the task that records this daemon's holds.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.base
             .spawn(self.base.clone().run_jobs::<Job>(self.clone()));
         self.base.spawn(self.clone().follow_holds());
     }
 
+    /// This node's part of the status for snapshots and replications.
     pub(crate) fn facts(&self, config: &Config) -> SnapshotFacts {
         let contacts = self.contacts.lock().clone();
         SnapshotFacts {

@@ -52,7 +52,8 @@ pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
 /// The pause before the next attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The reply to a step that has succeeded, and stops no writers.
+/// The counter with which a node reports the success of any step but [`SnapshotStep::Hold`]. Only
+/// that step finds a last write.
 const NO_COUNTER: u64 = 0;
 
 /// The snapshot that a snapshot point is to make.
@@ -74,8 +75,9 @@ struct Start {
 }
 
 impl Start {
-    /// Says why a snapshot would now show another state than the caller expects. That of a received
-    /// stream would carry the identity of its source nevertheless.
+    /// Says why a snapshot would now show another state than the one at the start, or returns
+    /// `None` if it would not. The snapshot of a received stream would then carry the identity of
+    /// its source, but have other contents.
     fn why_outdated(&self, config: &Config, fs: FsId) -> Option<&'static str> {
         if config.last_revert(fs).abandons(self.epoch) {
             Some("the file system has reverted meanwhile")
@@ -106,8 +108,9 @@ impl Effort {
         }
     }
 
-    /// One long drain may use up the time, and another snapshot point may then come first. So only
-    /// a failure ends the attempts before there were [`ATTEMPTS_MIN`].
+    /// Whether the coordinator should give up, because its time is over. If the last attempt has
+    /// not failed, it still gets [`ATTEMPTS_MIN`] attempts: one long wait for the flushes may use
+    /// up the time, and another snapshot may then come first.
     fn is_used_up(&self, last_attempt: &Outcome<()>) -> bool {
         let has_tried_enough = last_attempt.is_err() || self.attempts >= ATTEMPTS_MIN;
         has_tried_enough && self.began.elapsed() > TRYING_MAX
@@ -125,11 +128,16 @@ fn is_recovering(view: &View) -> bool {
     view.member && view.recovered != Layer::Fs
 }
 
-/// Says why the cluster cannot take a snapshot now.
+/// Whether a mirror of the file system waits for a repair.
+fn awaits_repair(config: &Config, fs: FsId) -> bool {
+    !config.suspects(fs).is_empty()
+}
+
+/// Says why the cluster cannot take a snapshot now, or returns `None` if it can.
 fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
     let config = &view.config;
     let mut mirrors = config.mirrors.values().filter(|mirror| mirror.fs == fs);
-    let is_usable = |mirror: &MirrorInfo| {
+    let has_current_copy = |mirror: &MirrorInfo| {
         mirror
             .members
             .iter()
@@ -138,7 +146,7 @@ fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
 
     if !view.member || view.recovered != Layer::Fs {
         Some("the cluster is recovering, or this node has no majority")
-    } else if !mirrors.all(is_usable) {
+    } else if !mirrors.all(has_current_copy) {
         Some("a part of the file system has no current copy within reach")
     } else {
         None
@@ -146,7 +154,8 @@ fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
 }
 
 impl SnapshotTopic {
-    /// Judges the expiries of a file system at this moment.
+    /// Calls `judge` with the expiry dates of a file system's snapshots, as they stand now. The
+    /// timers are locked during the call.
     pub(super) fn with_expiries<T>(
         &self,
         config: &Config,
@@ -167,14 +176,18 @@ impl SnapshotTopic {
     pub(super) fn thinned(&self, config: &Config, fs: FsId) -> VecSet<SnapshotPoint> {
         let date = self.base.date();
         let timers = self.base.clocks.timers.lock();
-        let waited_s =
-            |number: SnapshotPoint| timers.seconds(Timed::Reprieves(fs), number.0.into());
+        // A snapshot that a schedule cannot judge by its date goes after some running time.
+        let waited_s = |SnapshotPoint(number)| timers.seconds(Timed::Reprieves(fs), number.into());
+
         let mut thinned = VecSet::new();
         for (paths, periods) in schedule::running(config, fs) {
             let taken = schedule::taken(config.snapshots_of(fs), paths);
             let surplus = periods.thinned(&taken, date, waited_s);
+
+            // The last snapshot of a directory that has gone missing stays longer.
             let gaps = schedule::gaps(config.snapshots_of(fs), paths);
-            thinned.extend(&surplus - &schedule::last_before_gaps(&gaps, &surplus));
+            let spared = schedule::last_before_gaps(&gaps, &surplus);
+            thinned.extend(&surplus - &spared);
         }
         thinned
     }
@@ -186,8 +199,8 @@ impl SnapshotTopic {
             .is_some_and(|periods| periods.is_due(&taken, &self.base.now()))
     }
 
-    /// Carries out a command, and tells its client that the daemon lives. An outage of the file
-    /// system ends the wait.
+    /// Carries out a command, but gives up with an error if the file system stays out of service
+    /// for too long. Meanwhile it sends progress, so the client knows that the daemon lives.
     pub(crate) async fn unless_out(
         &self,
         fs: &str,
@@ -207,12 +220,12 @@ impl SnapshotTopic {
         }
     }
 
-    /// Sends signs of life, until the cluster has been unable to serve a file system for too long.
-    /// Returns the reason. `served` is the last moment at which it could.
+    /// Sends progress to the client, until the cluster has been unable to serve a file system for
+    /// too long. Returns the reason. `last_served` is the last moment at which it could.
     async fn until_long_outage(
         &self,
         id: FsId,
-        mut served: Instant,
+        mut last_served: Instant,
         answers: &Answers,
     ) -> &'static str {
         loop {
@@ -220,29 +233,30 @@ impl SnapshotTopic {
             let wait = self.base.wait().map(|wait| wait.to_string());
             tell(answers)(&wait.unwrap_or_default(), 0, 0);
 
-            let alone = (!self.base.is_in_majority()).then_some("this node has no majority");
+            let no_majority = (!self.base.is_in_majority()).then_some("this node has no majority");
             let view = self.base.cluster.view().borrow().clone();
 
             // A recovery waits for a hanging disk as a flush does, so it gets as much time.
-            let patience = if alone.is_none() && is_recovering(&view) {
+            let patience = if no_majority.is_none() && is_recovering(&view) {
                 DRAIN_MAX
             } else {
                 OUTAGE_MAX
             };
-            match alone.or_else(|| obstacle(&view, id)) {
-                None => served = Instant::now(),
-                Some(why) if served.elapsed() > patience => return why,
+            match no_majority.or_else(|| obstacle(&view, id)) {
+                None => last_served = Instant::now(),
+                Some(why) if last_served.elapsed() > patience => return why,
                 Some(_) => {}
             }
         }
     }
 
-    /// The end of a snapshot that a restore takes now.
+    /// The expiry date of a snapshot that a restore takes now.
     pub fn usual_expiry(&self) -> Expiry {
         Expiry::At(self.base.date_s().saturating_add(expiry::LIFETIME_S))
     }
 
-    /// Makes a snapshot. It gets a new identity unless the caller gives one.
+    /// Takes a snapshot of the whole file system. It gets a random UUID unless the caller gives
+    /// one.
     ///
     /// # Errors
     /// If the name is bad or taken, or the cluster cannot flush.
@@ -258,6 +272,7 @@ impl SnapshotTopic {
         let title = Title {
             name,
             uuid: uuid.unwrap_or_else(|| self.base.host.random()),
+            // The time is filled in when the writers have stopped.
             taken: 0,
             origin,
         };
@@ -268,19 +283,17 @@ impl SnapshotTopic {
             .admit_snapshot(id, &title, expiry)
             .map_err(Failure::new)?;
         self.base.until_member().await?;
-        self.make_snapshot(
-            id,
-            Wanted {
-                title,
-                quota_file: None,
-                expiry,
-                scope: None,
-            },
-        )
-        .await
+        let wanted = Wanted {
+            title,
+            quota_file: None,
+            expiry,
+            scope: None,
+        };
+        self.make_snapshot(id, wanted).await
     }
 
-    /// Makes a snapshot that only this daemon sees, for a count. It switches a new quota file on.
+    /// Takes a hidden snapshot in which this daemon can count the use of the quotas. With a
+    /// `quota_file`, the same snapshot point switches the quotas on.
     pub(crate) async fn snapshot_for_count(
         self: &Arc<Self>,
         fs: FsId,
@@ -292,20 +305,17 @@ impl SnapshotTopic {
             origin,
             ..Title::default()
         };
-        self.make_snapshot(
-            fs,
-            Wanted {
-                title,
-                quota_file,
-                expiry: None,
-                scope: None,
-            },
-        )
-        .await
+        let wanted = Wanted {
+            title,
+            quota_file,
+            expiry: None,
+            scope: None,
+        };
+        self.make_snapshot(fs, wanted).await
     }
 
-    /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of
-    /// their own.
+    /// Takes the wanted snapshot. The attempts run in a task of their own, because a caller that
+    /// leaves halfway must not keep the writers waiting.
     pub(super) async fn make_snapshot(
         self: &Arc<Self>,
         fs: FsId,
@@ -314,20 +324,20 @@ impl SnapshotTopic {
         let topic = self.clone();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.base.spawn(async move {
-            let made = topic
-                .try_snapshots(fs, &wanted, &|| !sender.is_closed())
-                .await;
+            let is_caller_waiting = || !sender.is_closed();
+            let made = topic.try_snapshots(fs, &wanted, &is_caller_waiting).await;
             let _ = sender.send(made);
         });
         receiver.await.context(|| "the daemon is stopping".into())?
     }
 
-    /// Repeats the attempts until the snapshot exists, or cannot come any more.
+    /// Repeats the attempts until the snapshot exists. It gives up if the time is over, or if the
+    /// snapshot would no longer show the state that the caller expects.
     async fn try_snapshots(
         &self,
         fs: FsId,
         wanted: &Wanted,
-        is_wanted: &(dyn Fn() -> bool + Sync),
+        is_caller_waiting: &(dyn Fn() -> bool + Sync),
     ) -> Outcome<Snapshot> {
         let title = &wanted.title;
         let is_own =
@@ -340,10 +350,10 @@ impl SnapshotTopic {
         };
 
         loop {
-            while self.base.sld.awaited().is_some() {
+            while self.is_node_awaited() {
                 sleep(PAUSE).await;
                 // An administrator interrupts the wait to spare the absent node.
-                if !is_wanted() {
+                if !is_caller_waiting() {
                     bail!("the command was interrupted");
                 }
                 effort = Effort::new();
@@ -364,12 +374,15 @@ impl SnapshotTopic {
 
             // A hanging disk holds up each flush and each recovery, until a new epoch leaves it
             // out. So a change of the cluster renews the time, for as long as a flush may take.
-            if self.is_changing_since(epoch) && start.at.elapsed() < DRAIN_MAX && is_wanted() {
+            if self.is_changing_since(epoch)
+                && start.at.elapsed() < DRAIN_MAX
+                && is_caller_waiting()
+            {
                 effort.began = Instant::now();
             }
 
             effort.attempts += 1;
-            if effort.is_used_up(&tried) && self.base.sld.awaited().is_none() {
+            if effort.is_used_up(&tried) && !self.is_node_awaited() {
                 return Err(match tried {
                     Ok(()) => not_taken("other snapshots or a change of the cluster came first"),
                     Err(why) => not_taken(&why.message),
@@ -379,7 +392,13 @@ impl SnapshotTopic {
         }
     }
 
-    /// Fails if the newest configuration has no place for the snapshot.
+    /// Whether a node that was just declared dead may still return with unwritten changes. A
+    /// snapshot would cost it these.
+    fn is_node_awaited(&self) -> bool {
+        self.base.sld.awaited().is_some()
+    }
+
+    /// Fails if the newest configuration refuses the snapshot, or its schedule no longer needs it.
     fn require_admitted(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
         if self.is_redundant(&self.base.config(), fs, wanted) {
             bail!("the schedule already has a snapshot of this period");
@@ -391,6 +410,7 @@ impl SnapshotTopic {
         admitted.map_err(Failure::new)
     }
 
+    /// Whether the cluster has left `epoch`, or is still recovering.
     fn is_changing_since(&self, epoch: Epoch) -> bool {
         let view = self.base.cluster.view().borrow().clone();
         view.config.epoch != epoch || is_recovering(&view)
@@ -403,16 +423,18 @@ impl SnapshotTopic {
             return Err(Failure::new(why));
         }
 
-        // The snapshot would keep false holes and wrong pointers for good, and nothing would fail
-        // its reads there after the repair. That of a count does not last.
+        // While a mirror waits for a repair, a snapshot would keep false holes in files and wrong
+        // pointers for good, and its reads there would not even fail. The snapshot for a count of
+        // the quotas is exempt, because it does not last.
         let is_for_count = matches!(wanted.title.origin, Origin::Count(_));
-        if !is_for_count && !view.config.suspects(fs).is_empty() {
+        if !is_for_count && awaits_repair(&view.config, fs) {
             return Err(Failure::new(fs::snapshot::AWAITS_REPAIR));
         }
         Ok(view.config.clone())
     }
 
-    /// Returns once each node has little left to write.
+    /// Asks all nodes to flush, again and again, until each has little left to write. Fails if a
+    /// node is still too slow after [`DRAIN_MAX`], or the cluster cannot take the snapshot.
     async fn drain_all_nodes(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
         let began = Instant::now();
         loop {
@@ -440,22 +462,25 @@ impl SnapshotTopic {
             && !schedule::has_left_out(config.snapshots_of(fs), &paths, &scope.paths())
     }
 
-    /// Only the configuration tells whether the attempt has made the snapshot.
+    /// Makes one attempt at a snapshot. `Ok` does not mean that the snapshot exists, because the
+    /// attempt may have given way to something else. The caller must look into the configuration.
     async fn try_snapshot(&self, fs: FsId, wanted: &Wanted, start: &Start) -> Outcome<()> {
         self.drain_all_nodes(fs, wanted).await?;
         let config = self.config_if_ready(fs, wanted)?;
         // The epoch has recovered, so the shared disk knows who is absent in it.
-        if self.base.sld.awaited().is_some() {
+        if self.is_node_awaited() {
             return Ok(());
         }
 
-        // A rival or an epoch that this configuration does not show yet ends the attempt.
+        // These checks may use an old configuration: a rival snapshot or a new epoch that it does
+        // not show yet ends the attempt anyway.
         if self.is_redundant(&config, fs, wanted) || start.why_outdated(&config, fs).is_some() {
             return Ok(());
         }
 
-        // The tokens come before the barrier, because their holders may still have to commit. Only
-        // a new epoch takes them away, and that ends the attempt too.
+        // Get the tokens that keep the directories in place before the writers stop, because their
+        // holders may still have to commit. Only a new epoch takes the tokens away, and that ends
+        // the attempt too.
         let (scope, _pins) = match &wanted.scope {
             Some(prepared) => prepared.pin().await?,
             None => (SnapshotScope::default(), TokenSet::new(())),
@@ -484,6 +509,7 @@ impl SnapshotTopic {
         wanted: &Wanted,
         scope: SnapshotScope,
     ) -> Outcome<()> {
+        // A new daemon may have to ask for the date, and the writers must not wait for that.
         self.base.checked_date_s().await;
         let hold = SnapshotStep::Hold(fs, attempt);
         let LastWrite { counter } = self.step_on_all_nodes(config, hold, HOLD_MAX).await?;
@@ -491,7 +517,7 @@ impl SnapshotTopic {
             taken: self.base.date_s(),
             ..wanted.title.clone()
         };
-        let quota_file = wanted.quota_file.map(|ino| ino.0);
+        let quota_file = wanted.quota_file.map(|Ino(number)| number);
 
         if !scope.is_whole() {
             let take = RetentionCommand::TakeScoped {
@@ -514,12 +540,14 @@ impl SnapshotTopic {
         self.change_retention(fs, take).await
     }
 
-    /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
+    /// Waits until all nodes know the file system's snapshots as `config` has them. A silent node
+    /// delays this only briefly.
     pub(super) async fn spread_revision(&self, config: &Config, fs: FsId) {
         let step = SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision);
         let _ = self.step_on_all_nodes(config, step, NEWS_TIME_MAX).await;
     }
 
+    /// Waits until the configuration shows that an attempt has ended, with or without a snapshot.
     async fn until_ended(&self, fs: FsId, attempt: Attempt) {
         let _ = self
             .base
@@ -529,8 +557,8 @@ impl SnapshotTopic {
             .await;
     }
 
-    /// Makes all nodes of a configuration take a step. Only [`SnapshotStep::Hold`] finds their last
-    /// write.
+    /// Makes all nodes that are up take a step, and fails unless each does so within `limit`. The
+    /// result has a meaning only for [`SnapshotStep::Hold`].
     async fn step_on_all_nodes(
         &self,
         config: &Config,
@@ -555,8 +583,11 @@ impl SnapshotTopic {
         Ok(last)
     }
 
-    /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a
-    /// later mount.
+    /// Carries out one step of a snapshot point on this node, for the node that coordinates it. The
+    /// reply has no counter if the step has failed.
+    ///
+    /// This opens the file system's shared disk, so that a mount that comes later also waits at the
+    /// commit barrier.
     pub(crate) fn take_step(&self, step: SnapshotStep) -> BoxFuture<'static, SnapshotReply> {
         let (SnapshotStep::Prepare(fs) | SnapshotStep::Hold(fs, _) | SnapshotStep::CatchUp(fs, _)) =
             step;
@@ -566,7 +597,7 @@ impl SnapshotTopic {
             .filesystems
             .contains_key(&fs)
             .then(|| self.base.sld.disk(fs));
-        let clock = async move {
+        let run_step = async move {
             match step {
                 SnapshotStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(NO_COUNTER),
                 SnapshotStep::Hold(_, attempt) => disk?.hold_for_snapshot(attempt).await,
@@ -579,11 +610,11 @@ impl SnapshotTopic {
 
         Box::pin(async move {
             // The coordinator has given up by then.
-            let clock = timeout(FLUSH_MAX, clock).await.ok().flatten();
+            let counter = timeout(FLUSH_MAX, run_step).await.ok().flatten();
             // A new daemon cannot flush the writes of its predecessor. Only the recovery of the
             // next epoch settles them.
             SnapshotReply {
-                clock: clock.filter(|_| view.borrow().member),
+                clock: counter.filter(|_| view.borrow().member),
             }
         })
     }
@@ -599,6 +630,8 @@ impl SnapshotTopic {
             .map(drop)
     }
 
+    /// Proposes a change of a file system's snapshots, holds or schedules, and waits for the
+    /// result.
     pub(super) async fn change_retention(
         &self,
         fs: FsId,
@@ -616,7 +649,7 @@ impl SnapshotTopic {
         fs: FsId,
         mut numbers: VecSet<SnapshotPoint>,
     ) -> Outcome<()> {
-        // The caller may have dropped a guard just now.
+        // The caller may have dropped a `SnapshotHold` just now, which the cluster must know first.
         self.record_holds(fs).await;
         let config = self.base.config();
         numbers.retain(|number| !config.retention_of(fs).holds(*number));
@@ -637,27 +670,30 @@ impl SnapshotTopic {
         let _lock = Task::Expiry.task_lock(id, &fs, progress).await?;
         let config = self.base.config();
         let snapshots = config.snapshots_of(id);
-        let Some(counter) = snapshots.unswept else {
+        let Some(oldest_deleted) = snapshots.unswept else {
             return Ok(0);
         };
 
-        if !config.suspects(id).is_empty() {
+        if awaits_repair(&config, id) {
             bail!("the repair after the accepted loss must end first");
         }
+
+        // Each node must first flush what it had prepared for the deleted snapshots.
         let catch_up = SnapshotStep::CatchUp(id, snapshots.revision);
         self.step_on_all_nodes(&config, catch_up, FLUSH_MAX).await?;
 
         let are_all_up = config.up().len() == config.nodes.len();
-        let skipped = fs
+        let damaged_inodes = fs
             .for_purpose(Purpose::Upkeep)
-            .expire(counter, are_all_up, progress)
+            .expire(oldest_deleted, are_all_up, progress)
             .await
             .context(|| "the sweep has stopped".into())?;
         self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision))
-            .await
-            .map(|()| skipped)
+            .await?;
+        Ok(damaged_inodes)
     }
 
+    /// Deletes the hidden snapshots that were taken to count the use of the quotas.
     pub(crate) async fn delete_counts(&self, id: FsId) -> Outcome<()> {
         let config = self.base.config();
         let hidden = config

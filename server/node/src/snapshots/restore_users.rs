@@ -40,12 +40,12 @@ impl SnapshotTopic {
     /// Sets the function with which this node answers [`SnapshotTopic::users_of`]. The node adds
     /// the holders of locks itself.
     pub fn answer_for_users(self: &Arc<Self>, search: UserSearch) {
-        let own = Arc::downgrade(self);
+        let weak = Arc::downgrade(self);
         let answer: UsersAnswerer = Arc::new(move |UsersQuestion { fs, files }| {
-            let node = own.upgrade();
+            let topic = weak.upgrade();
             let search = search.clone();
             Box::pin(async move {
-                let mut users = node?.lockers_of(&files);
+                let mut users = topic?.lockers_of(&files);
                 users.extend(search(fs, files).await?);
                 users.truncate(USERS_MAX);
                 Some(users)
@@ -68,6 +68,7 @@ impl SnapshotTopic {
         }
     }
 
+    /// This node's processes that hold a lock on one of the files, up to [`USERS_MAX`] of them.
     fn lockers_of(&self, files: &BTreeSet<Ino>) -> Vec<FileUser> {
         let mut lockers = BTreeSet::new();
         for lock in self.base.locks.list() {
@@ -85,21 +86,22 @@ impl SnapshotTopic {
     /// Lets all nodes write back what programs have stored in shared mappings. Otherwise a restore
     /// would take their files for unchanged.
     pub async fn gather_mapped_stores(&self, fs: FsId) {
-        // Window rc.4: it does not know the question, and so `users_of` will name it.
+        // Window rc.4: its nodes do not know the question, and so `users_of` will name them.
         if self.base.config().level < Level::GUARDS {
             return;
         }
 
-        // That also names a node that stays silent here.
+        // A question without files asks for the write-back. The replies do not matter, because
+        // `users_of` will name a node that stays silent.
         let files = BTreeSet::new();
         let question = UsersQuestion { fs, files };
-        let census = &mut UserCensus::default();
-        self.ask_for_users(&self.base.config().up(), &question, census)
+        let ignored = &mut UserCensus::default();
+        self.ask_for_users(&self.base.config().up(), &question, ignored)
             .await;
     }
 
-    /// The programs that lock, write or run these files on the nodes that are up. It may stop after
-    /// the first ones.
+    /// The programs that lock, write or run these files on the nodes that are up. The list may be
+    /// incomplete, because the search ends once it has found a user or a silent node.
     pub async fn users_of(&self, fs: FsId, files: &BTreeSet<Ino>) -> UserCensus {
         let mut census = UserCensus::default();
         if files.is_empty() {
@@ -113,10 +115,10 @@ impl SnapshotTopic {
         }
 
         let files = Vec::from_iter(files.iter().copied());
-        for some in files.chunks(FILES_MAX) {
+        for chunk in files.chunks(FILES_MAX) {
             let question = UsersQuestion {
                 fs,
-                files: some.iter().copied().collect(),
+                files: chunk.iter().copied().collect(),
             };
             self.ask_for_users(&nodes, &question, &mut census).await;
             if !census.users.is_empty() || !census.silent.is_empty() {
@@ -126,17 +128,18 @@ impl SnapshotTopic {
         census
     }
 
-    /// Repeats a question until each node has answered it or is down, or the time is over.
+    /// Repeats a question until each node has answered it or is down, or the time is over. Adds the
+    /// users that the nodes report to `census`, and also the nodes that have stayed silent.
     async fn ask_for_users(
         &self,
         nodes: &VecSet<NodeId>,
         question: &UsersQuestion,
         census: &mut UserCensus,
     ) {
-        let end = Instant::now() + ANSWER_TIME_MAX;
+        let deadline = Instant::now() + ANSWER_TIME_MAX;
         let mut waiting = nodes.to_vec();
         loop {
-            let left = end.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(Instant::now());
             let replies = self
                 .base
                 .ask_within::<UsersReply>(&waiting, question.clone(), left)
@@ -150,15 +153,18 @@ impl SnapshotTopic {
 
             let config = self.base.config();
             waiting.retain(|node| config.up().contains(node));
-            if waiting.is_empty() || Instant::now() + PAUSE > end {
+            if waiting.is_empty() || Instant::now() + PAUSE > deadline {
                 let names = waiting.iter().map(|node| node_name(&config, *node));
-                return census.silent.extend(names);
+                census.silent.extend(names);
+                return;
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// Takes the nodes that do not know the question out of `nodes`, and asks for their locks.
+    /// Leaves only those in `nodes` that are known to understand the question for users. If an
+    /// older node has the file system mounted, `census` gets its name and its locks on the files.
+    /// It also gets the names of the nodes that are up but silent.
     // Window rc.4: it cannot tell who writes or runs a file.
     async fn ask_older_nodes(
         &self,
@@ -192,6 +198,7 @@ impl SnapshotTopic {
                     older.push(node);
                     census.older.push(node_name(&config, node));
                 }
+                // An older node without a mount has no users.
                 Some(_) => {}
                 None if self.base.config().up().contains(&node) => {
                     census.silent.push(node_name(&config, node));
@@ -200,7 +207,18 @@ impl SnapshotTopic {
             }
         }
 
-        for (_, reply) in self.base.ask::<LocksReply>(&older, ()).await {
+        self.ask_for_lockers(&older, files, census).await;
+    }
+
+    /// Adds the processes of some nodes that hold a lock on one of the files to `census`.
+    // Window rc.4: newer nodes name them in their answer to the question for users.
+    async fn ask_for_lockers(
+        &self,
+        nodes: &[NodeId],
+        files: &BTreeSet<Ino>,
+        census: &mut UserCensus,
+    ) {
+        for (_, reply) in self.base.ask::<LocksReply>(nodes, ()).await {
             for lock in reply.locks.locks {
                 if !lock.waits && files.contains(&Ino(lock.inode)) {
                     census.users.push(FileUser {

@@ -11,7 +11,7 @@ use crate::base::NEWS_TIME_MAX;
 use crate::planted::{self, Bug};
 use crate::snapshots::SnapshotTopic;
 use cluster::config::{
-    Config, Level, RestoreCommand, RestoreEnd, RestoreId, RestoreRecord, RetentionCommand,
+    Config, Level, Life, RestoreCommand, RestoreEnd, RestoreId, RestoreRecord, RetentionCommand,
     SnapshotPoint,
 };
 use cluster::{FsId, VecSet};
@@ -47,14 +47,16 @@ pub struct RestoreGuard {
 
 /// The result of one attempt to begin a restore.
 enum Entry {
+    /// The restore may run, and the cluster has its record.
     Recorded,
+    /// The restore may run. The cluster's level has no records, so tags keep its snapshots.
     Tagged(Tagged),
     /// This sentence says which restore keeps it out.
     Blocked(String),
 }
 
 impl RestoreGuard {
-    /// Keeps the snapshot in which the restore has saved the present.
+    /// Protects the snapshot in which the restore has saved the present from deletion.
     ///
     /// # Errors
     /// If that is gone, or this node was declared dead meanwhile.
@@ -66,7 +68,8 @@ impl RestoreGuard {
         self.topic.change_restores(self.fs, command).await
     }
 
-    /// Records the paths that the command has yet to restore, as if their restores had stopped.
+    /// Records the paths that the command has yet to restore, each as an interrupted restore. So
+    /// the cluster knows of them even if the command never gets that far.
     ///
     /// # Errors
     /// If another restore runs there, or this node was declared dead meanwhile.
@@ -109,6 +112,8 @@ impl RestoreGuard {
         let _ = timeout(END_TIME_MAX, report).await;
     }
 
+    /// Records the restore's outcome. A finished restore also removes the tags that any attempt at
+    /// its path has set.
     async fn report_end(self) -> Outcome<()> {
         if self.outcome == RestoreEnd::Finished {
             tagged::release_path(&self.topic, self.fs, &self.record.path).await?;
@@ -121,25 +126,34 @@ impl RestoreGuard {
     }
 }
 
-/// How `snapshot list` names the restores that hold a snapshot.
+/// Describes each restore that holds a snapshot, for `snapshot list`.
 pub(super) fn holders_of(config: &Config, fs: FsId, number: SnapshotPoint) -> Vec<String> {
-    let mut holders = Vec::new();
-    for restore in &config.retention_of(fs).restores {
-        if !restore.holds(number) {
-            continue;
-        }
-        let path = &restore.path;
-        holders.push(if !config.is_interrupted(restore) {
-            format!("restore on {}", node_name(config, restore.life.0))
-        } else if restore.source == number {
-            format!("interrupted restore of {path}")
-        } else if restore.saved.first() != Some(&number) {
-            format!("state before a repetition of the restore of {path}")
-        } else {
-            format!("undo of the interrupted restore of {path}")
-        });
+    let restores = config.retention_of(fs).restores.iter();
+    restores
+        .filter(|restore| restore.holds(number))
+        .map(|restore| describe_hold(config, restore, number))
+        .collect()
+}
+
+/// Says why a restore holds the snapshot `held`.
+fn describe_hold(config: &Config, restore: &RestoreRecord, held: SnapshotPoint) -> String {
+    if !config.is_interrupted(restore) {
+        let Life(node, _) = restore.life;
+        return format!("restore on {}", node_name(config, node));
     }
-    holders
+
+    let path = &restore.path;
+    if restore.source == held {
+        return format!("interrupted restore of {path}");
+    }
+
+    // Each attempt saves the present in a snapshot. Only the first has the state before them all.
+    let is_first_saved = restore.saved.first() == Some(&held);
+    if is_first_saved {
+        format!("undo of the interrupted restore of {path}")
+    } else {
+        format!("state before a repetition of the restore of {path}")
+    }
 }
 
 impl SnapshotTopic {
@@ -148,7 +162,8 @@ impl SnapshotTopic {
             .await
     }
 
-    /// Begins the restore of a path, which is in printable form.
+    /// Gets the right to restore a path from the snapshot `source`. It waits a while if a restore
+    /// of an overlapping path is running. `path` must be in printable form.
     ///
     /// # Errors
     /// If the snapshot is gone, or a restore that overlaps does not end soon.
@@ -182,9 +197,9 @@ impl SnapshotTopic {
                 bail!("{rival}; nothing was changed. Try again when that has ended");
             }
             progress("waiting for another restore", 0, 0);
-            // Two that have given way to each other must not meet again.
-            let [jitter, ..] = self.base.host.random();
-            sleep(PAUSE + Duration::from_millis(jitter.into())).await;
+            // The pause is random, so two restores that have blocked each other do not meet again.
+            let [jitter_ms, ..] = self.base.host.random();
+            sleep(PAUSE + Duration::from_millis(jitter_ms.into())).await;
         };
 
         Ok(RestoreGuard {
@@ -196,6 +211,7 @@ impl SnapshotTopic {
         })
     }
 
+    /// Makes one attempt to register a restore with the cluster.
     async fn enter_restore(&self, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
         let config = self.base.config();
         if let Some(rival) = config.rival_of(fs, record) {
@@ -208,6 +224,7 @@ impl SnapshotTopic {
         let command = RestoreCommand::Begin(record.clone());
         match self.change_restores(fs, command).await {
             Ok(()) => Ok(Entry::Recorded),
+            // A rival may have begun since the check above.
             Err(why) => match self.base.config().rival_of(fs, record) {
                 Some(rival) => Ok(Entry::Blocked(rival)),
                 None => Err(why),
@@ -229,7 +246,8 @@ impl SnapshotTopic {
         admitted.map_err(Failure::new)
     }
 
-    /// Accepts the state that the interrupted restores from some snapshots have left.
+    /// Forgets the interrupted restores from the snapshots `sources`, and leaves their files as
+    /// they are. Fails if there is no such restore.
     pub(super) async fn acknowledge_restores(
         &self,
         name: &str,
@@ -238,15 +256,16 @@ impl SnapshotTopic {
     ) -> Outcome<String> {
         let config = self.base.config();
         let mut ids = VecSet::new();
-        let mut parts = Vec::new();
+        let mut paths = Vec::new();
         for restore in &config.retention_of(fs).restores {
             if sources.contains(&restore.source) && config.is_interrupted(restore) {
                 ids.insert(restore.id);
-                parts.push(restore.path.clone());
+                paths.push(restore.path.clone());
             }
         }
 
         let list = names_of(config.snapshots_of(fs), sources);
+        // Below `Level::GUARDS`, an interrupted restore has left tags instead of a record.
         let had_tags = tagged::acknowledge(self, fs, sources).await?;
         if ids.is_empty() && had_tags {
             return Ok(format!("acknowledged the interrupted restore from {list}"));
@@ -262,7 +281,7 @@ impl SnapshotTopic {
             .await?;
         Ok(format!(
             "acknowledged the interrupted restore of {}; its files stay as they are",
-            parts.join(", ")
+            paths.join(", ")
         ))
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Excludes: when a snapshot is due, and which ones stay (`reports::rules::schedule`).
 
-use crate::snapshots::SnapshotTopic;
 use crate::snapshots::scopes::{SortedPaths, sort_paths};
+use crate::snapshots::{SnapshotTopic, WHOLE_FS};
 use cluster::config::{Config, Origin, Snapshot, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecSet};
 use failure::{Context, Failure, Outcome, bail};
@@ -28,7 +28,7 @@ struct Shortfall {
 }
 
 impl Shortfall {
-    /// There is none while a part of the usage is unknown.
+    /// The shortfall for `needed_bytes` more. It is zero while a part of the usage is unknown.
     fn of(usage: sld::Usage, needed_bytes: u64) -> Shortfall {
         if usage.is_partial {
             return Shortfall::default();
@@ -53,6 +53,7 @@ pub(super) enum DeletionCause {
 }
 
 impl DeletionCause {
+    /// The text of the event for the deletion of the snapshots in `list`.
     fn describe(self, fs_name: &str, list: &str) -> String {
         match self {
             Self::Expiry => format!("{fs_name} has deleted its expired snapshots: {list}"),
@@ -69,12 +70,15 @@ impl DeletionCause {
 /// The snapshots that a schedule may delete for space. The newest one always stays, and so do the
 /// last one of a missing directory and those with a hold.
 fn dispensable(config: &Config, id: FsId, paths: &[String]) -> VecSet<SnapshotPoint> {
-    let gaps = schedule::gaps(config.snapshots_of(id), paths);
-    let last_ones = schedule::last_before_gaps(&gaps, &VecSet::new());
+    // Each snapshot of the schedule, oldest first, with the directories that it has left out.
+    let taken = schedule::gaps(config.snapshots_of(id), paths);
+    let no_surplus = VecSet::new();
+    let last_of_missing = schedule::last_before_gaps(&taken, &no_surplus);
     let retention = config.retention_of(id);
 
-    let mut older = VecSet::from_iter(gaps.iter().rev().skip(1).map(|(number, _)| *number));
-    older.retain(|number| !last_ones.contains(number) && !retention.holds(*number));
+    let all_but_newest = taken.iter().rev().skip(1);
+    let mut older = VecSet::from_iter(all_but_newest.map(|(number, _)| *number));
+    older.retain(|number| !last_of_missing.contains(number) && !retention.holds(*number));
     older
 }
 
@@ -124,7 +128,9 @@ impl SnapshotTopic {
         result
     }
 
-    /// Takes and deletes the snapshots that the schedule with these paths asks for now.
+    /// Follows the schedule with these paths once: it deletes the snapshots that are no longer
+    /// kept, and takes a new one if that is due. If space is short it takes none, and deletes older
+    /// ones if the schedule allows that.
     pub(super) async fn follow_schedule(
         self: &Arc<Self>,
         name: &str,
@@ -138,7 +144,10 @@ impl SnapshotTopic {
         };
 
         self.delete_snapshots(id, self.thinned(&config, id)).await?;
-        self.make_space(name, 0).await?;
+        // A replica's default schedule keeps some space free even if no stream needs any.
+        let needed_bytes = 0;
+        self.make_space(name, needed_bytes).await?;
+
         let has_new_period = self.is_snapshot_due(&config, id, paths);
         let mut returned = Vec::new();
         if !has_new_period {
@@ -148,25 +157,29 @@ impl SnapshotTopic {
         let is_due = has_new_period || !returned.is_empty();
         let may_delete = periods.schedule.deletes_when_full;
 
-        // A snapshot point could meet a replica in the middle of a stream, and its source could
-        // fill it to get an administrator's snapshots deleted.
-        if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
+        // A replica stops here. A snapshot could meet it in the middle of a stream, and its source
+        // could fill it to get an administrator's snapshots deleted.
+        if config.snapshots_of(id).sites.is_read_only() {
+            return Ok(());
+        }
+        if !is_due && !may_delete {
             return Ok(());
         }
 
-        // The free space must be newer than the news of a sweep's end.
+        // Read the configuration first. If it shows that a sweep has ended, the usage then includes
+        // the space that the sweep has freed.
         let config = self.base.config();
         let usage = usage_of(&fs).await?;
         let snapshots = config.snapshots_of(id);
-        let lack = SpaceUse::of(usage).lack();
-        if lack == 0 {
+        let lack_bytes = SpaceUse::of(usage).lack();
+        if lack_bytes == 0 {
             if is_due {
                 self.take_due_snapshot(id, name, paths, &returned).await?;
             }
             return Ok(());
         }
 
-        // The last deletion may free enough.
+        // The blocks of the last deletion are not free yet, and they may be enough.
         if snapshots.unswept.is_some() {
             return Ok(());
         }
@@ -177,14 +190,15 @@ impl SnapshotTopic {
         }
 
         let chosen = self
-            .choose_for_space(id, &fs, snapshots, &candidates, lack)
+            .choose_for_space(id, &fs, snapshots, &candidates, lack_bytes)
             .await?;
         self.delete_with_event(id, name, chosen, DeletionCause::ScheduleLacksSpace)
             .await
     }
 
-    /// Finds those of the directories that a schedule's last snapshot has left out which are back.
-    /// They get a snapshot at once, because they may be away again whenever a period begins.
+    /// Returns those directories of `left_out` that can have a snapshot again. The schedule's last
+    /// snapshot lacks them, and they get one at once, because they may be away again whenever a
+    /// period begins. If none is back, this notes the reason for `status`.
     async fn returned_paths(
         &self,
         id: FsId,
@@ -204,7 +218,8 @@ impl SnapshotTopic {
         Ok(sorted.fit)
     }
 
-    /// Chooses the candidates whose deletion ends a lack of space.
+    /// Chooses the oldest candidates whose deletion frees `lack_bytes`, or less if less is lacking
+    /// by now. Fails if all of them together free too little.
     async fn choose_for_space(
         &self,
         id: FsId,
@@ -224,9 +239,10 @@ impl SnapshotTopic {
         self.require_all_space(id)?;
         let lack_bytes = lack_bytes.min(SpaceUse::of(usage).lack());
 
-        let Some(chosen) = schedule::sacrifice(candidates, |numbers| {
+        let frees_enough = |numbers: &VecSet<SnapshotPoint>| {
             held.freed_by(numbers, snapshots) * BLOCK >= lack_bytes
-        }) else {
+        };
+        let Some(chosen) = schedule::sacrifice(candidates, frees_enough) else {
             bail!(
                 "less than 5 % of the space is free, and its snapshots hold too little to change \
                  that: it pauses"
@@ -244,7 +260,8 @@ impl SnapshotTopic {
         let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
         let config = self.base.config();
         let all = config.snapshots_of(id);
-        let mut candidates = Vec::from_iter(schedule::own(all, &[]).map(|own| own.number));
+        let mut candidates =
+            Vec::from_iter(schedule::own(all, WHOLE_FS).map(|snapshot| snapshot.number));
         candidates.retain(|number| !config.retention_of(id).holds(*number));
         if !all.as_replica.has_default_schedule || candidates.is_empty() {
             return Ok(());
@@ -262,19 +279,18 @@ impl SnapshotTopic {
         let usage = usage_of(&fs).await?;
 
         let shortfall = Shortfall::of(usage, needed_bytes);
-        let freeing = |bytes: u64| {
+        let oldest_that_free = |bytes: u64| {
             schedule::sacrifice(&candidates, |numbers| {
                 held.freed_by(numbers, all) * BLOCK >= bytes
             })
         };
-        let chosen = freeing(shortfall.with_margin_bytes)
-            .or_else(|| freeing(shortfall.without_margin_bytes));
+        let chosen = oldest_that_free(shortfall.with_margin_bytes)
+            .or_else(|| oldest_that_free(shortfall.without_margin_bytes));
 
         // A failure makes the schedule pause, instead of counting again at once.
-        if needed_bytes == 0
-            && SpaceUse::of(usage).is_short()
-            && chosen.as_ref().is_none_or(|chosen| chosen.is_empty())
-        {
+        let is_for_margin = needed_bytes == 0;
+        let has_no_choice = chosen.as_ref().is_none_or(|chosen| chosen.is_empty());
+        if is_for_margin && SpaceUse::of(usage).is_short() && has_no_choice {
             bail!("less than 5 % of the space is free, and its snapshots hold too little");
         }
 
@@ -289,7 +305,8 @@ impl SnapshotTopic {
         Ok(())
     }
 
-    /// No snapshot must give way to a lack that the return of a node may end.
+    /// Fails if a node that is down has free space for the file system. No snapshot must be deleted
+    /// for a lack that the return of that node may end.
     fn require_all_space(&self, id: FsId) -> Outcome<()> {
         if self.base.config().awaits_space_for(id) {
             bail!("less than 5 % of the space is free while a node is down: it pauses");
@@ -297,10 +314,12 @@ impl SnapshotTopic {
         Ok(())
     }
 
-    /// Remembers for `status` why some directories of a schedule cannot have a snapshot, if so.
+    /// Remembers for `status` why the directories `unfit` of the schedule with `paths` cannot have
+    /// a snapshot. This replaces the earlier note for that schedule, and without a `why` it only
+    /// removes that.
     fn note_refusal(&self, fs: FsId, paths: &[String], unfit: &[String], why: Option<&Failure>) {
         let mut all = self.refused_schedules.lock();
-        all.retain(|own| own.fs != fs || own.paths != paths);
+        all.retain(|refusal| refusal.fs != fs || refusal.paths != paths);
         all.extend(why.map(|why| RefusedSchedule {
             fs,
             paths: paths.to_vec(),
@@ -309,21 +328,22 @@ impl SnapshotTopic {
         }));
     }
 
-    /// The refusals of the schedules that still lack a snapshot of a directory. It forgets the
-    /// others. Only the node that follows the schedules would notice that a cause has gone.
+    /// The noted reasons why schedules cannot take a snapshot of some directories. It forgets a
+    /// reason once the schedule lacks no snapshot. It forgets all if this node no longer follows
+    /// the schedules, because it would not notice that a cause has gone.
     pub(super) fn current_refusals(&self, config: &Config) -> Vec<RefusedSchedule> {
-        let is_first = config.up().first() == Some(&self.base.cluster.local());
+        let follows_schedules = config.up().first() == Some(&self.base.cluster.local());
         let mut all = self.refused_schedules.lock();
-        all.retain(|own| {
-            let is_partial =
-                !schedule::left_out(config.snapshots_of(own.fs), &own.paths).is_empty();
-            is_first && (is_partial || self.is_snapshot_due(config, own.fs, &own.paths))
+        all.retain(|RefusedSchedule { fs, paths, .. }| {
+            let has_left_out = !schedule::left_out(config.snapshots_of(*fs), paths).is_empty();
+            follows_schedules && (has_left_out || self.is_snapshot_due(config, *fs, paths))
         });
         all.clone()
     }
 
-    /// Takes a scheduled snapshot of those directories that can have one. A missing directory must
-    /// not cost the others their snapshots.
+    /// Takes a scheduled snapshot of those directories that can have one, because a missing
+    /// directory must not cost the others their snapshots. It notes for `status` which ones it has
+    /// left out, and fails if none can have a snapshot.
     async fn snapshot_fit_paths(
         self: &Arc<Self>,
         id: FsId,
@@ -332,30 +352,33 @@ impl SnapshotTopic {
     ) -> Outcome<Snapshot> {
         let (_, fs) = self.mounts.filesystem_until_revert(name).await?;
         let SortedPaths { fit, unfit, why } = sort_paths(&fs, name, paths).await?;
-        if let Some(why) = why.as_ref().filter(|_| fit.is_empty()) {
-            self.note_refusal(id, paths, paths, Some(why));
+        let note_all_refused = |why: &Failure| self.note_refusal(id, paths, paths, Some(why));
+        if fit.is_empty()
+            && let Some(why) = &why
+        {
+            note_all_refused(why);
             bail!("{why}");
         }
 
         let prepared = self.prepare_scope(name, &fit, &mut |_, _, _| {}).await?;
         let prepared = prepared.and_then(|scope| scope.leave_out(unfit.clone()));
-        match &prepared {
-            Ok(_) => self.note_refusal(id, paths, &unfit, why.as_ref()),
-            Err(refusal) => self.note_refusal(id, paths, paths, Some(refusal)),
-        }
-        let scope = prepared?;
+        let scope = prepared.inspect_err(note_all_refused)?;
+        self.note_refusal(id, paths, &unfit, why.as_ref());
 
-        // Another schedule may have volumes whose names begin alike.
-        let title = || schedule::name_for(&fit, self.base.date_s(), self.base.host.random());
+        // The name has the time and the beginnings of the volumes' names, so another schedule may
+        // have just used it.
+        let name_for_now = || schedule::name_for(&fit, self.base.date_s(), self.base.host.random());
         let config = self.base.config();
-        if config.snapshots_of(id).named(&title()).is_some() {
+        if config.snapshots_of(id).named(&name_for_now()).is_some() {
             sleep(NEW_NAME_AFTER).await;
         }
-        self.take_scoped(scope, title(), Origin::Schedule, None)
+        self.take_scoped(scope, name_for_now(), Origin::Schedule, None)
             .await
     }
 
-    /// Takes the snapshot of a new period, or one for the directories that have `returned`.
+    /// Takes a schedule's snapshot, for a new period or for the directories that have `returned`
+    /// after an absence. A failure does not count if somebody else has taken that snapshot
+    /// meanwhile.
     async fn take_due_snapshot(
         self: &Arc<Self>,
         id: FsId,

@@ -1,5 +1,8 @@
 //! Takes the snapshots that cover only some directories.
 //!
+//! Such a directory needs a quota of its own, as its *border*. A *stray* is a file below it that
+//! belongs to none of its quota projects. A snapshot covers a stray only if that is marked.
+//!
 //! Invariants:
 //! - No project changes between the last look at the quotas and the snapshot point.
 //! - A directory gets its first snapshot only after a search has marked its strays.
@@ -51,7 +54,8 @@ impl PreparedScope {
         Ok(self)
     }
 
-    /// Keeps the directories on the scope's paths from moving, as long as the tokens live.
+    /// Keeps the directories on the scope's paths from moving. Returns the scope, and the tokens
+    /// that the caller must keep for as long as it needs that.
     pub(super) async fn pin(&self) -> Outcome<(SnapshotScope, TokenSet)> {
         let paths = self.scope.paths().join(", ");
         let pinned = timeout(HOLD_MAX, self.fs.pin_scope(&self.scope))
@@ -74,7 +78,9 @@ struct StraySearch {
 }
 
 impl StraySearch {
-    /// The inner error says why the directories cannot have a snapshot of their own.
+    /// Marks the files at or below the paths in `within` that belong to no quota project of their
+    /// directory, so that its snapshots cover them too. The inner error says why the directories
+    /// cannot have a snapshot of their own.
     async fn mark_strays(
         &self,
         within: &[Vec<u8>],
@@ -90,19 +96,23 @@ impl StraySearch {
         }
     }
 
-    /// Whether the finished search still holds for one directory of a scope.
+    /// Whether this finished search has covered the directory `part` of a scope, and its marks are
+    /// still valid.
     fn has_searched(&self, prepared: &PreparedScope, part: &ScopePart) -> bool {
         // The hidden snapshot ends with its incarnation, and a revert may undo the marks.
         let revert = prepared.fs.disk().last_revert();
         let has_lasted = self.id == prepared.id
             && self.snapshot.passing_for() == Some(prepared.life)
             && !revert.has_changed(self.snapshot.number);
-        let is_same = |own: &ScopePart| own.top() == part.top() && own.projects == part.projects;
+        let is_same = |searched: &ScopePart| {
+            searched.top() == part.top() && searched.projects == part.projects
+        };
         has_lasted && self.snapshot.scope.directories().any(is_same)
     }
 }
 
 impl Drop for StraySearch {
+    /// Deletes the hidden snapshot in the background.
     fn drop(&mut self) {
         let topic = self.topic.clone();
         let id = self.id;
@@ -121,6 +131,7 @@ fn no_directory(name: &str, path: &str) -> Failure {
     ))
 }
 
+/// The error for a directory that has no quota of its own.
 fn needs_border(name: &str, path: &str) -> Failure {
     Failure::new(format!(
         "{path} of {name} has no quota of its own, and a snapshot needs one as its border; run \
@@ -130,7 +141,8 @@ fn needs_border(name: &str, path: &str) -> Failure {
     ))
 }
 
-/// The parts that one path adds to a scope: its directory, and the description of a volume.
+/// The parts that one path adds to a scope: its directory, and for a volume also the file with the
+/// volume's settings.
 async fn parts_at(fs: &FileSystem, name: &str, path: &str) -> Outcome<Vec<ScopePart>> {
     // Messages, events and the status all show the path as it is.
     if path.contains(char::is_control) {
@@ -153,6 +165,7 @@ async fn parts_at(fs: &FileSystem, name: &str, path: &str) -> Outcome<Vec<ScopeP
         let is_file = |found: fs::Attributes| found.kind == fs::FileKind::File;
         match fs.lookup_path(spec.as_bytes()).await.map(is_file) {
             Ok(false) | Err(FsError::NotFound) => {}
+            // After any other error, `file_part` tries again and reports it.
             _ => {
                 let part = fs.file_part(&spec).await;
                 parts.push(part.context(|| format!("cannot find {spec}"))?);
@@ -171,7 +184,8 @@ pub(crate) struct SortedPaths {
     pub why: Option<Failure>,
 }
 
-/// Finds the directories that are missing, damaged or without a border.
+/// Divides directories into those that can have a snapshot now, and those that cannot because they
+/// are missing, damaged or without a quota of their own.
 ///
 /// # Errors
 /// If it cannot tell. A passing error must not cost a directory the snapshot of a whole period.
@@ -219,7 +233,8 @@ impl SnapshotTopic {
     }
 
     /// Like [`SnapshotTopic::prepare_scope`], for a hidden snapshot of which only the paths in
-    /// `within` will be read. So one file does not cost a search of its whole directory.
+    /// `within` will be read. It searches only those for strays, the files outside the quota
+    /// projects of their directory. So one file does not cost a search of its whole directory.
     ///
     /// # Errors
     /// If the cluster cannot take any snapshot now.
@@ -251,15 +266,17 @@ impl SnapshotTopic {
             refused => return Ok(refused),
         };
         match self.begin_search(&prepared, Some(&search)).await? {
-            Some(second) => Ok(second
-                .mark_strays(within, progress)
-                .await?
-                .map(|()| prepared)),
+            Some(second) => {
+                let marked = second.mark_strays(within, progress).await?;
+                Ok(marked.map(|()| prepared))
+            }
             None => Ok(Ok(prepared)),
         }
     }
 
-    /// Like [`SnapshotTopic::prepare_scope`], but without the search for strays.
+    /// Looks up the directories of a scope, and takes the lock that keeps their quotas from coming
+    /// or going. The inner error says why they cannot have a snapshot of their own. Unlike
+    /// [`SnapshotTopic::prepare_scope`], this does not search their files.
     pub(super) async fn find_scope(
         &self,
         name: &str,
@@ -298,35 +315,38 @@ impl SnapshotTopic {
         }))
     }
 
-    /// Takes the hidden snapshot of those directories of a scope that may have unmarked strays.
-    /// Returns `None` if there are none.
+    /// Takes a hidden snapshot of those directories of a scope that need a search for strays, the
+    /// files outside their quota projects. It skips those that the `finished` search has covered.
+    /// Returns `None` if no directory needs a search.
     async fn begin_search(
         self: &Arc<Self>,
         prepared: &PreparedScope,
         finished: Option<&StraySearch>,
     ) -> Outcome<Option<StraySearch>> {
-        let mut unknown = prepared.clone();
-        unknown.scope.parts.clear();
+        let mut unsearched = prepared.clone();
+        unsearched.scope.parts.clear();
         for part in prepared.scope.directories() {
             if finished.is_some_and(|search| search.has_searched(prepared, part)) {
                 continue;
             }
             let may_have_strays = prepared.fs.may_have_strays(part).await;
             if may_have_strays.context(|| format!("cannot read {}", part.path))? {
-                unknown.scope.parts.push(part.clone());
+                unsearched.scope.parts.push(part.clone());
             }
         }
-        if unknown.scope.parts.is_empty() {
+        if unsearched.scope.parts.is_empty() {
             return Ok(None);
         }
 
+        // This runs to its end even if the client leaves, so the snapshot always gets the
+        // `StraySearch` that deletes it.
         let topic = self.clone();
         in_full(async move {
-            let id = unknown.id;
-            let fs = unknown.fs.clone();
-            let origin = Origin::Comparison(unknown.life);
+            let id = unsearched.id;
+            let fs = unsearched.fs.clone();
+            let origin = Origin::Comparison(unsearched.life);
             let snapshot = topic
-                .take_scoped(unknown, String::new(), origin, None)
+                .take_scoped(unsearched, String::new(), origin, None)
                 .await?;
             Ok(Some(StraySearch {
                 topic,
@@ -354,6 +374,7 @@ impl SnapshotTopic {
             title: Title {
                 name,
                 uuid: self.base.host.random(),
+                // The time is filled in when the writers have stopped.
                 taken: 0,
                 origin,
             },
@@ -364,7 +385,8 @@ impl SnapshotTopic {
         self.make_snapshot(id, wanted).await
     }
 
-    /// Fails if a snapshot or a schedule needs the quota of a directory as its border.
+    /// Fails if the quota of a directory must stay, because a snapshot or a running schedule covers
+    /// that directory and needs the quota as its border.
     pub(crate) async fn require_unneeded_border(
         &self,
         id: FsId,
@@ -374,7 +396,9 @@ impl SnapshotTopic {
         let config = self.base.config();
         let all = config.snapshots_of(id);
         let name = config.filesystems.get(&id).map_or("", |info| &info.name);
-        let needs_it = |own: &&Snapshot| own.scope.directories().any(|part| part.top() == dir.0);
+        let fs::Ino(inode) = dir;
+        let needs_it =
+            |snapshot: &&Snapshot| snapshot.scope.directories().any(|part| part.top() == inode);
         if let Some(snapshot) = all.shown().find(needs_it) {
             bail!(
                 "the snapshot {name}@{} needs this quota as its border; delete the snapshots of \
@@ -384,7 +408,11 @@ impl SnapshotTopic {
             );
         }
 
-        for schedule in all.scoped_schedules.iter().filter(|own| !own.is_paused) {
+        for schedule in all
+            .scoped_schedules
+            .iter()
+            .filter(|scoped| !scoped.is_paused)
+        {
             for path in &schedule.paths {
                 let found = fs.lookup_path(path.as_bytes()).await;
                 if found.is_ok_and(|found| found.ino == dir) {

@@ -8,7 +8,8 @@ use cluster::FsId;
 use reports::status::facts::{NodeFacts, Targets};
 
 impl SnapshotTopic {
-    /// Notes that a target has reported its state.
+    /// Notes that the target of a replication has reported its state. It also forgets the targets
+    /// of replications that no longer exist.
     pub fn note_contact(&self, fs: FsId, target: &str) {
         let config = self.base.config();
         let mut contacts = self.contacts.lock();
@@ -24,14 +25,14 @@ impl SnapshotTopic {
             let targets = config.snapshots_of(*fs).replicas.keys();
             unchecked.extend(targets.map(|target| (*fs, target.clone())));
         }
-        unchecked.retain(|one| !self.contacts.lock().contains(one));
+        unchecked.retain(|replication| !self.contacts.lock().contains(replication));
         if unchecked.is_empty() {
             return unchecked;
         }
 
         let up = Vec::from_iter(config.up());
         for (_, facts) in self.base.ask::<NodeFacts>(&up, ()).await {
-            unchecked.retain(|one| !facts.snapshots.contacts.contains(one));
+            unchecked.retain(|replication| !facts.snapshots.contacts.contains(replication));
         }
         unchecked
     }

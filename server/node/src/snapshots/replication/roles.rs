@@ -3,7 +3,7 @@
 //! Invariant: a change returns only after each node that answers knows it, and has flushed what it
 //! had written before.
 
-use crate::snapshots::SnapshotTopic;
+use crate::snapshots::{SnapshotTopic, WHOLE_FS};
 use cluster::FsId;
 use cluster::config::{
     Command, Config, Origin, PoolCommand, Role, Schedule, SiteCommand, Snapshot,
@@ -23,31 +23,34 @@ const DEFAULT_SCHEDULE: Schedule = Schedule {
 };
 
 /// Whether the schedule takes over a received snapshot, because its period has none yet.
-fn is_wanted(config: &Config, fs: FsId, snapshot: &Snapshot) -> bool {
+fn is_wanted_by_schedule(config: &Config, fs: FsId, snapshot: &Snapshot) -> bool {
     let all = config.snapshots_of(fs);
-    let is_due = Periods::of(config, fs).is_some_and(|periods| {
-        periods.lacks(
-            &schedule::taken(all, &[]),
-            snapshot.number,
-            snapshot.title.taken,
-        )
+    let period_lacks_snapshot = Periods::of(config, fs).is_some_and(|periods| {
+        let scheduled = schedule::taken(all, WHOLE_FS);
+        periods.lacks(&scheduled, snapshot.number, snapshot.title.taken)
     });
-    is_due && all.sites.role.is_some() && snapshot.has_arrived_whole()
+    let is_or_was_replica = all.sites.role.is_some();
+    period_lacks_snapshot && is_or_was_replica && snapshot.has_arrived_whole()
 }
 
-/// What the next run of a replication does with a snapshot.
+/// Says whether the next run of a replication deletes a snapshot, or hands it to the schedule.
+/// Returns `None` if the run leaves it alone.
 pub(crate) fn next_run(config: &Config, fs: FsId, snapshot: &Snapshot) -> Option<NextRun> {
     let all = config.snapshots_of(fs);
     let mut tags = config.retention_of(fs).tags_of(snapshot.number);
-    if tags.next().is_some() {
+    let has_tag = tags.next().is_some();
+    if has_tag {
         return None;
     }
+
+    // At the source, the next run replaces the snapshot that the replication needs now.
     if all.holder(snapshot).is_some() {
         return Some(NextRun::Deletes);
     }
 
+    // At the target, a run ends those snapshots of earlier runs that have a successor.
     let origin = &snapshot.title.origin;
-    let is_of_run = matches!(
+    let came_from_replication = matches!(
         origin,
         Origin::Received {
             is_replica: true,
@@ -58,9 +61,9 @@ pub(crate) fn next_run(config: &Config, fs: FsId, snapshot: &Snapshot) -> Option
         .shown()
         .any(|other| other.number > snapshot.number && other.title.origin == *origin);
     let refuses_runs = snapshot.has_arrived_whole() && all.sites.role == Some(Role::Promoted);
-    if !is_of_run || !has_successor || refuses_runs {
+    if !came_from_replication || !has_successor || refuses_runs {
         None
-    } else if is_wanted(config, fs, snapshot) {
+    } else if is_wanted_by_schedule(config, fs, snapshot) {
         Some(NextRun::Schedules)
     } else {
         Some(NextRun::Deletes)
@@ -68,18 +71,19 @@ pub(crate) fn next_run(config: &Config, fs: FsId, snapshot: &Snapshot) -> Option
 }
 
 impl SnapshotTopic {
-    /// Changes the record of a file system's role and replications.
+    /// Changes the record of a file system's role and replications. If the role changes, this waits
+    /// until the other nodes know it, and adds an event.
     ///
     /// # Errors
     /// If the cluster refuses that. Without a majority this waits.
     pub async fn change_sites(&self, fs: FsId, command: SiteCommand) -> Outcome<()> {
-        let before = self.base.config().snapshots_of(fs).sites.changes;
+        let role_changes_before = self.base.config().snapshots_of(fs).sites.changes;
         self.base
             .propose(Command::Pool(PoolCommand::Sites(fs, command)))
             .await?;
         let config = self.base.config();
         let sites = &config.snapshots_of(fs).sites;
-        if sites.changes != before
+        if sites.changes != role_changes_before
             && let Some(info) = config.filesystems.get(&fs)
         {
             let name = &info.name;
@@ -93,7 +97,8 @@ impl SnapshotTopic {
                     format!("{name} is promoted: programs can write, and it refuses its old source")
                 }
             };
-            self.base.events.add(Kind::Task, false, text);
+            let is_bad = false;
+            self.base.events.add(Kind::Task, is_bad, text);
         }
 
         Ok(())
@@ -122,16 +127,16 @@ impl SnapshotTopic {
             .await
     }
 
-    /// Ends a received snapshot that no stream needs. The schedule of a replica takes it over, if
-    /// its period has none yet.
+    /// Deletes a received snapshot that no stream needs any more. If the schedule of a replica has
+    /// no snapshot of that period yet, the schedule takes it over instead.
     ///
     /// # Errors
     /// If the cluster refuses that. Without a majority this waits.
     pub async fn retire_received(&self, fs: FsId, snapshot: &Snapshot) -> Outcome<()> {
         let config = self.base.config();
         let taken = snapshot.title.taken;
-        if is_wanted(&config, fs, snapshot) {
-            // Its holder may know it by its name.
+        if is_wanted_by_schedule(&config, fs, snapshot) {
+            // A held snapshot keeps its name, because its holder may know it by that.
             let is_held = config.retention_of(fs).holds(snapshot.number);
             let name = if is_held {
                 snapshot.title.name.clone()

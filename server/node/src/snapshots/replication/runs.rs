@@ -65,11 +65,13 @@ impl SnapshotTopic {
         });
 
         let mut runs = self.runs.lock();
+        // Forget the runs that have ended.
         runs.retain(|run| run.strong_count() > 0);
         runs.push(Arc::downgrade(&run));
         run
     }
 
+    /// Describes the runs of replications that this daemon has under way.
     pub(crate) fn own_runs(&self) -> Vec<RunFacts> {
         let node = node_name(&self.base.config(), self.base.cluster.local());
         let describe = |run: Arc<OwnRun>| {
@@ -93,10 +95,14 @@ impl SnapshotTopic {
             .collect()
     }
 
-    /// The runs of all nodes that answer.
+    /// The runs of replications on this node, and on all others that answer.
     pub async fn runs_under_way(&self) -> Vec<RunFacts> {
         let config = self.base.config();
-        if config.snapshots.values().all(|own| own.replicas.is_empty()) {
+        let has_replications = config
+            .snapshots
+            .values()
+            .any(|snapshots| !snapshots.replicas.is_empty());
+        if !has_replications {
             return Vec::new();
         }
 

@@ -23,15 +23,19 @@ pub(super) struct Tagged {
     newly_tagged: Option<SnapshotPoint>,
 }
 
+/// Whether a restore has set this tag, on its source or on the snapshot that saves the present.
 pub(crate) fn is_tag_of_restore(tag: &str) -> bool {
     tag.trim_start_matches(SAVED).starts_with(SOURCE)
 }
 
+/// The tag that a restore of `path` puts on its source. It ends in a digest of the path.
 fn tag_of(path: &str) -> String {
     let digest = blake3::hash(path.as_bytes()).to_hex();
     format!("{SOURCE}{digest:.16}")
 }
 
+/// Makes one attempt to begin a restore: it holds the source, checks that no other restore of the
+/// file system is running, and tags the source.
 pub(super) async fn enter(
     topic: &SnapshotTopic,
     fs: FsId,
@@ -46,13 +50,15 @@ pub(super) async fn enter(
     topic.record_holds(fs).await;
     let config = topic.base.config();
     let unrecorded = config.unrecorded_restores(fs);
-    if config.level >= Level::GUARDS || unrecorded.iter().any(|(life, _)| *life != record.life) {
+    let has_rival = unrecorded.iter().any(|(life, _)| *life != record.life);
+    // If the level has risen meanwhile, the next attempt makes a record.
+    if config.level >= Level::GUARDS || has_rival {
         return Ok(blocked());
     }
 
     let tag = tag_of(&record.path);
     let mut tags = config.retention_of(fs).tags_of(record.source);
-    let is_new = !tags.any(|own| own == tag);
+    let is_new = !tags.any(|present| present == tag);
     add_tag(topic, fs, record.source, tag.clone()).await?;
     Ok(Entry::Tagged(Tagged {
         fs,
@@ -81,8 +87,8 @@ async fn release(
     is_meant: impl Fn(SnapshotPoint) -> bool,
 ) -> Outcome<()> {
     let mut numbers = VecSet::new();
-    for (number, own) in &topic.base.config().retention_of(fs).tags {
-        if own == tag && is_meant(*number) {
+    for (number, present) in &topic.base.config().retention_of(fs).tags {
+        if present == tag && is_meant(*number) {
             numbers.insert(*number);
         }
     }
@@ -94,7 +100,7 @@ async fn release(
         .await
 }
 
-/// Ends the tags of all attempts to restore a path.
+/// Removes the tags that any attempt to restore a path has set.
 pub(super) async fn release_path(topic: &SnapshotTopic, fs: FsId, path: &str) -> Outcome<()> {
     let tag = tag_of(path);
     release(topic, fs, &format!("{SAVED}{tag}"), |_| true).await?;
@@ -102,6 +108,7 @@ pub(super) async fn release_path(topic: &SnapshotTopic, fs: FsId, path: &str) ->
 }
 
 impl Tagged {
+    /// Tags the snapshot in which the restore has saved the present.
     pub(super) async fn keep_saved(
         &mut self,
         topic: &SnapshotTopic,
@@ -110,6 +117,8 @@ impl Tagged {
         add_tag(topic, self.fs, saved, format!("{SAVED}{}", self.tag)).await
     }
 
+    /// Gives up the hold on the source. A restore that has changed nothing also removes its tag
+    /// from the source, unless an earlier attempt had set that.
     pub(super) async fn end(self, topic: &SnapshotTopic, end: RestoreEnd) -> Outcome<()> {
         if end == RestoreEnd::Untouched {
             let is_own = |number| Some(number) == self.newly_tagged;
@@ -121,7 +130,8 @@ impl Tagged {
     }
 }
 
-/// Ends the tags of the interrupted restores from some snapshots. Returns whether there were any.
+/// Removes the tags of the interrupted restores from the snapshots `sources`. Returns whether there
+/// were any.
 pub(super) async fn acknowledge(
     topic: &SnapshotTopic,
     fs: FsId,
