@@ -43,7 +43,7 @@ struct PeerClock {
     read_at: Instant,
 }
 
-/// What a node knows about time.
+/// A node's knowledge of the time.
 pub(crate) struct Clocks {
     started: Instant,
     peers: Mutex<VecMap<NodeId, PeerClock>>,
@@ -55,7 +55,9 @@ pub(crate) struct Clocks {
 /// The present times of the other nodes that are up.
 #[derive(Default)]
 struct Others {
+    /// The seconds since 1970 on each clock that this node has heard of.
     told: VecMap<NodeId, u64>,
+    /// The nodes that have not told their time yet.
     unheard: Vec<NodeId>,
 }
 
@@ -83,7 +85,8 @@ impl Clocks {
     }
 }
 
-/// The dates whose age `status` tells, or by which it warns.
+/// The dates whose age `status` shows or warns about: those of the newest snapshots of each kind,
+/// and of the last run of each replication.
 fn judged_dates(config: &Config) -> Vec<u64> {
     let mut dates = Vec::new();
     for all in config.snapshots.values() {
@@ -126,6 +129,7 @@ impl NodeBase {
         date::choose_for_records(&clocks_s, newest_s).unwrap_or(date.seconds)
     }
 
+    /// The date of the cluster, and how well the clocks of the nodes agree on it.
     pub(crate) fn date(&self) -> Date {
         let others = self.other_clocks();
         let told = Vec::from_iter(others.told.into_values());
@@ -142,12 +146,14 @@ impl NodeBase {
         self.date_s()
     }
 
-    /// Whether the clocks that this node has not heard of are too few to matter.
+    /// Whether the date is as certain as it can be: it is undisputed, or this node has heard of all
+    /// clocks.
     pub(crate) fn knows_date(&self) -> bool {
         self.date().support != Support::Disputed || self.other_clocks().unheard.is_empty()
     }
 
-    /// The present, for reports.
+    /// The date of the cluster, and the running time that has passed since each date that `status`
+    /// judges.
     pub fn now(&self) -> Now {
         Now {
             seconds: self.date_s(),
@@ -166,8 +172,9 @@ impl NodeBase {
         cluster::Instant(0) + self.uptime()
     }
 
-    /// The running time of each removed volume of a file system, in seconds. The caller names all
-    /// of them, each by a number of its own. Their time begins with the first such call.
+    /// For how many seconds of running time each removed volume of a file system has been removed.
+    /// `keys` must name all of them, each by a number that the caller chooses. A timer starts with
+    /// the first call that names its volume.
     pub fn time_removed_volumes(&self, fs: FsId, keys: &[u64]) -> Vec<u64> {
         let kind = Timed::Volumes(fs);
         let mut timers = self.clocks.timers.lock();
@@ -179,6 +186,7 @@ impl NodeBase {
         Duration::from_nanos(self.wall_clock()).as_secs()
     }
 
+    /// Estimates the present time on each other running node, from the last time that it has told.
     fn other_clocks(&self) -> Others {
         let mut up = self.config().up();
         up.remove(&self.cluster.local());
@@ -213,27 +221,30 @@ impl NodeBase {
         }
     }
 
-    /// How far the clocks are from the date, if one of them is too far.
+    /// How far each node's clock is ahead of the cluster's date. `None` if all are within the
+    /// tolerance.
     fn offsets(&self) -> Option<ClockOffsets> {
         let date = self.date();
         let mut clocks = self.other_clocks().told;
         clocks.insert(self.cluster.local(), self.own_clock_s());
-        if clocks
-            .values()
-            .all(|clock| clock.abs_diff(date.seconds) <= TOLERANCE_S)
-        {
+        let is_close = |clock: &u64| clock.abs_diff(date.seconds) <= TOLERANCE_S;
+        if clocks.values().all(is_close) {
             return None;
         }
 
-        let offset =
-            |(node, clock): (NodeId, u64)| (node, clock.wrapping_sub(date.seconds).cast_signed());
+        let offset = |(node, clock): (NodeId, u64)| {
+            // It is negative for a clock that is behind.
+            let ahead_s = clock.wrapping_sub(date.seconds).cast_signed();
+            (node, ahead_s)
+        };
         Some(ClockOffsets {
             ahead_s: clocks.into_iter().map(offset).collect(),
             has_majority: date.support != Support::Disputed,
         })
     }
 
-    /// The same, once that has lasted for a while.
+    /// How far each node's clock is ahead of the cluster's date, once some clock has been out of
+    /// tolerance for `APART_MIN`.
     pub(crate) fn lasting_offsets(&self) -> Option<ClockOffsets> {
         let since = (*self.clocks.apart_since.lock())?;
         self.offsets().filter(|_| since.elapsed() >= APART_MIN)
@@ -248,13 +259,9 @@ impl NodeBase {
             let passed = now - last;
             last = now;
 
-            let is_apart = self.offsets().is_some();
-            {
-                let mut since = self.clocks.apart_since.lock();
-                *since = is_apart.then(|| since.unwrap_or(now));
-            }
+            self.note_whether_apart(now);
 
-            // Nobody can bring anything back without a majority, so that time does not count.
+            // Without a majority nobody can rescue what is about to expire, so the timers pause.
             if self.is_in_majority() {
                 self.clocks.timers.lock().advance(passed);
                 self.track_configuration();
@@ -262,7 +269,16 @@ impl NodeBase {
         }
     }
 
-    /// Starts and ends the timers of all that the configuration records.
+    /// Keeps the moment since which some clock has been too far from the date, and forgets it once
+    /// all agree again.
+    fn note_whether_apart(&self, now: Instant) {
+        let is_apart = self.offsets().is_some();
+        let mut since = self.clocks.apart_since.lock();
+        *since = is_apart.then(|| since.unwrap_or(now));
+    }
+
+    /// Keeps a timer for each date, expiry and schedule in the configuration, and ends the timers
+    /// of those that are gone.
     fn track_configuration(&self) {
         let config = self.config();
         let date = self.date();
@@ -303,6 +319,7 @@ impl NodeBase {
         }
     }
 
+    /// The readings of this node's timers, for a node that catches up with them.
     pub(crate) fn answer_timers(&self) -> TimersReply {
         let mut timers = self.clocks.timers.lock().readings();
         timers.truncate(TOLD_MAX);

@@ -42,6 +42,8 @@ impl NodeBase {
         }
     }
 
+    /// Tries to raise the cluster's level to that of this program, until that succeeds or the node
+    /// stops.
     pub(super) async fn raise_level_soon(self: Arc<Self>) {
         let mut views = self.cluster().view();
         // A busy node may miss a question, and the configuration may then stay the same for months.

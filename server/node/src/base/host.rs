@@ -5,7 +5,7 @@ use cluster::config::{Class, Level};
 use sld::absence::GrantStore;
 use std::io;
 
-/// What holds the blocks of a disk.
+/// The kind of storage that holds the blocks of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backing {
     /// A device, or a file that has all its space.
@@ -82,7 +82,7 @@ pub trait Host: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// What holds the blocks of the disk at a path; `None` if the machine could not look.
+    /// The kind of storage below the disk at a path; `None` if the machine could not look.
     fn backing_of(&self, _path: &str) -> BoxFuture<'static, Option<Backing>> {
         Box::pin(std::future::ready(Some(Backing::Whole)))
     }

@@ -41,10 +41,12 @@ pub(crate) trait Recurring: Copy + Ord + Send + Sync + 'static {
 }
 
 impl NodeBase {
-    /// Runs the jobs of a topic until the node stops.
+    /// Starts each job of a topic for each file system whenever it is due and not yet running,
+    /// until the node stops. A node without a valid lease starts none.
     pub(crate) async fn run_jobs<J: Recurring>(self: Arc<Self>, topic: Arc<J::Topic>) {
         let mut tasks = JoinSet::new();
         let mut running = VecSet::new();
+        // The reason for each job whose last run has failed.
         let mut failures = VecMap::new();
         loop {
             let config = self.config();
@@ -67,12 +69,15 @@ impl NodeBase {
             sleep(POLL_INTERVAL).await;
             while let Some(Ok((key, failure))) = tasks.try_join_next() {
                 running.remove(&key);
-                failures.extend(failure.map(|why| (key, why)));
+                if let Some(why) = failure {
+                    failures.insert(key, why);
+                }
             }
         }
     }
 
-    /// Runs a job, and pauses. Returns the reason of a failure. Only a new reason gets an event.
+    /// Runs a job once, and then pauses. Returns the reason if it has failed. A failure gets an
+    /// event unless its reason is the same as `last_failure`.
     async fn run_job<J: Recurring>(
         self: Arc<Self>,
         job: J,

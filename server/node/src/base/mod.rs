@@ -62,16 +62,19 @@ pub fn find_node<'a>(config: &'a Config, text: &str) -> Outcome<(NodeId, &'a Nod
 /// text `n4` means a machine that has left, even if n3 has the number 4.
 fn node_number(config: &Config, text: &str) -> Option<NodeId> {
     let prefix = if text.starts_with('n') { "n" } else { "" };
-    let read = |text: &str| text.strip_prefix(prefix)?.parse().ok().map(NodeId);
-    if config.nodes.values().any(|node| read(&node.name).is_some()) {
+    let parse = |text: &str| text.strip_prefix(prefix)?.parse().ok().map(NodeId);
+    let mut names = config.nodes.values().map(|node| &node.name);
+    if names.any(|name| parse(name).is_some()) {
         return None;
     }
-    read(text)
+    parse(text)
 }
 
 /// The incarnations of the nodes that are up.
 pub(super) type Lives = VecMap<NodeId, Incarnation>;
 
+/// The nodes that are up, each with its incarnation. The result changes whenever a node comes, goes
+/// or restarts.
 pub(super) fn lives_of(config: &Config) -> Lives {
     config
         .nodes
@@ -145,6 +148,7 @@ impl NodeBase {
         })
     }
 
+    /// Starts the tasks that raise the feature level, and that advance and share the timers.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.spawn(self.clone().raise_level_soon());
         self.spawn(self.clone().keep_time());
@@ -165,7 +169,7 @@ impl NodeBase {
         self.host.wall_ns()
     }
 
-    /// The same clock in milliseconds.
+    /// This machine's own clock, in milliseconds since 1970.
     pub(crate) fn wall_ms(&self) -> u64 {
         self.host.wall_ns() / 1_000_000
     }
@@ -215,7 +219,8 @@ impl NodeBase {
         }
     }
 
-    /// Asks all nodes that are up, including this one. The replies have the nodes' names and order.
+    /// Asks all nodes that are up, including this one. Returns each node's name with its reply, or
+    /// with `None` if it gave none, in the order of the nodes' ids.
     pub(crate) async fn ask_all<R: Reply>(&self, about: R::About) -> Vec<(String, Option<R>)> {
         let config = self.config();
         let nodes: Vec<NodeId> = config.up().into_iter().collect();
@@ -235,6 +240,8 @@ impl NodeBase {
         self.ask_within(nodes, about, NEWS_TIME_MAX).await
     }
 
+    /// Asks some nodes the question that belongs to the reply `R`. Omits those that give no
+    /// readable reply within `limit`.
     pub(crate) async fn ask_within<R: Reply>(
         &self,
         nodes: &[NodeId],
@@ -255,7 +262,8 @@ impl NodeBase {
     /// Proposes a command, and waits until the disks carry its result. Only then may a user hear of
     /// it.
     pub async fn propose(&self, command: Command) -> Outcome<Applied> {
-        // A refusal may answer the repetition of a command that has taken effect.
+        // A refusal waits for the disks too: it may answer the repetition of a command that has
+        // taken effect.
         let applied = self.commit(command).await;
         self.mirror.until_config_is_on_disks().await;
         applied
@@ -283,9 +291,10 @@ impl NodeBase {
     /// Whether all responding disks of this node have space for a copy of a configuration.
     pub(crate) async fn has_space_for(&self, config: &Config) -> bool {
         for device in self.mirror.devices() {
-            if tokio::time::timeout(RETRY, config_copy::has_space(&*device, config)).await
-                == Ok(false)
-            {
+            let answer =
+                tokio::time::timeout(RETRY, config_copy::has_space(&*device, config)).await;
+            let is_full = answer.is_ok_and(|has_space| !has_space);
+            if is_full {
                 return false;
             }
         }
@@ -305,7 +314,7 @@ impl NodeBase {
         self.tasks.lock().abort_all();
     }
 
-    /// Sends notices of changes to the other nodes.
+    /// The handle with which this node sends notices of changes to the other nodes.
     pub fn notices(&self) -> Arc<sld::Notices> {
         self.notices.clone()
     }
@@ -336,9 +345,8 @@ impl NodeBase {
 
     /// Begins to answer the questions of other nodes.
     pub(crate) fn listen(&self, answer: Answerer, step: Stepper, probe: Prober) {
-        let _ = self
-            .peers
-            .set(Peers::start(&*self.cluster, answer, step, probe));
+        let peers = Peers::start(&*self.cluster, answer, step, probe);
+        let _ = self.peers.set(peers);
     }
 
     /// The facts about this node's program, its clock and its links.
@@ -355,7 +363,7 @@ impl NodeBase {
     }
 }
 
-/// Runs work that must not stop halfway if the client disconnects.
+/// Runs work in a task of its own, so that it does not stop halfway if the client disconnects.
 pub async fn in_full<T: Send + 'static>(
     work: impl Future<Output = Outcome<T>> + Send + 'static,
 ) -> Outcome<T> {
@@ -370,7 +378,8 @@ pub async fn in_full<T: Send + 'static>(
     }
 }
 
-/// Reports progress to a client. A slow client may miss steps, but not the end.
+/// Returns a function that sends a client the progress of a command: a text, the amount done, and
+/// the total. It never waits, so a slow client misses steps.
 pub(crate) fn tell(answers: &Answers) -> impl FnMut(&str, u64, u64) + Send {
     |text, done, total| {
         let _ = answers.try_send(Answer::Progress {

@@ -11,11 +11,14 @@ const RESTARTING: u32 = u32::MAX - 1;
 /// The services have the number between this one and `RESTARTING`.
 const RECALL: u32 = u32::MAX - 3;
 const FREE: u32 = u32::MAX - 4;
-/// The recalls of single accounts have these three numbers in their top byte, and the file system
-/// below it.
-const ACCOUNTS: u32 = 0xf0;
+/// The recall of a single account has one of these numbers in the top byte of its task number, and
+/// the file system below it.
+const PROJECT_ACCOUNT: u32 = 0xf0;
+const USER_ACCOUNT: u32 = 0xf1;
+const GROUP_ACCOUNT: u32 = 0xf2;
 /// The same for a change of the setting `events`.
 const EVENTS: u32 = 0xf3;
+/// The number of bits below the top byte.
 const FS_BITS: u32 = 24;
 
 /// A node's announcement to all others.
@@ -37,56 +40,60 @@ pub enum Notice {
 }
 
 impl Notice {
+    /// Decodes the notice that travels as this object. `None` if the object stands for none.
     pub(crate) fn of(object: ObjectId) -> Option<Notice> {
         match object {
             FLUSH => Some(Notice::Flush),
             ObjectId::Task(RESTARTING, node) => Some(Notice::Restarting(NodeId(node))),
             ObjectId::Task(RECALL, fs) => Some(Notice::Recall(FsId(fs))),
             ObjectId::Task(FREE, fs) => Some(Notice::Free(FsId(fs))),
-            ObjectId::Task(number, period) if number >> FS_BITS == EVENTS => {
+            ObjectId::Task(number, detail) => {
+                let kind = number >> FS_BITS;
                 let fs = FsId(number % (1 << FS_BITS));
-                Some(Notice::Events(fs, EventPeriod(period)))
-            }
-            ObjectId::Task(number, id) => {
-                let who = match (number >> FS_BITS).checked_sub(ACCOUNTS)? {
-                    0 => Who::Project(id),
-                    1 => Who::User(id),
-                    2 => Who::Group(id),
-                    _ => return None,
-                };
-                Some(Notice::RecallOne(FsId(number % (1 << FS_BITS)), who))
+                match kind {
+                    PROJECT_ACCOUNT => Some(Notice::RecallOne(fs, Who::Project(detail))),
+                    USER_ACCOUNT => Some(Notice::RecallOne(fs, Who::User(detail))),
+                    GROUP_ACCOUNT => Some(Notice::RecallOne(fs, Who::Group(detail))),
+                    EVENTS => Some(Notice::Events(fs, EventPeriod(detail))),
+                    _ => None,
+                }
             }
             _ => None,
         }
     }
 
+    /// Encodes this notice as the object under which it travels.
     pub(crate) fn object(self) -> ObjectId {
         match self {
             Notice::Flush => FLUSH,
             Notice::Restarting(node) => ObjectId::Task(RESTARTING, node.0),
             Notice::Recall(fs) => ObjectId::Task(RECALL, fs.0),
             Notice::RecallOne(fs, who) => {
-                let (class, id) = match who {
-                    Who::Project(id) => (0, id),
-                    Who::User(id) => (1, id),
-                    Who::Group(id) => (2, id),
+                let (kind, id) = match who {
+                    Who::Project(id) => (PROJECT_ACCOUNT, id),
+                    Who::User(id) => (USER_ACCOUNT, id),
+                    Who::Group(id) => (GROUP_ACCOUNT, id),
                 };
-                ObjectId::Task((ACCOUNTS + class) << FS_BITS | fs.0, id)
+                ObjectId::Task(kind << FS_BITS | fs.0, id)
             }
             Notice::Free(fs) => ObjectId::Task(FREE, fs.0),
             Notice::Events(fs, period) => ObjectId::Task(EVENTS << FS_BITS | fs.0, period.0),
         }
     }
 
-    /// The narrowest recall that a notice can carry.
+    /// The notice that recalls the quota shares of one account, or of all if `only` is `None`. It
+    /// also recalls all if the file system's id is too large to travel beside an account.
     fn recall(fs: FsId, only: Option<Who>) -> Notice {
-        only.filter(|_| fs.0 < 1 << FS_BITS)
-            .map_or(Notice::Recall(fs), |who| Notice::RecallOne(fs, who))
+        let id_fits = fs.0 < 1 << FS_BITS;
+        match only {
+            Some(who) if id_fits => Notice::RecallOne(fs, who),
+            _ => Notice::Recall(fs),
+        }
     }
 }
 
 impl NodeBase {
-    /// Returns when all other nodes have acted on a notice.
+    /// Sends a notice to all other nodes, and returns when they have acted on it.
     pub async fn announce(&self, notice: Notice) {
         self.notices.tell(notice.object()).await;
     }

@@ -77,6 +77,7 @@ impl<F> Limited<F> {
         }
     }
 
+    /// Reserves a place for one more answer. `None` if the limit is reached.
     fn permit(&self) -> Option<OwnedSemaphorePermit> {
         self.permits.clone().try_acquire_owned().ok()
     }
@@ -89,7 +90,8 @@ struct SlowAnswer {
 }
 
 impl SlowAnswer {
-    /// `reply` wraps the result of the answer for its way back.
+    /// Joins a pending answer with its permit. `reply` turns its result into the type that travels
+    /// back.
     fn new<T: 'static, R: Reply + 'static>(
         permit: OwnedSemaphorePermit,
         answer: BoxFuture<'static, T>,
@@ -192,7 +194,8 @@ impl Peers {
         });
     }
 
-    /// Returns `None` unless the question needs a task, and gets a permit.
+    /// Begins an answer that needs a task of its own. Returns `None` if the question is a quick
+    /// one, if nothing answers its kind yet, or if too many answers of that kind are running.
     fn begin_slow_answer(&self, question: &Question) -> Option<SlowAnswer> {
         match question {
             Question::Services(question) => {
@@ -279,6 +282,8 @@ impl Peers {
         answers
     }
 
+    /// Sends a question to each node, and collects the replies that arrive before `end`. It skips
+    /// the nodes for which `WAITING_MAX` leaves no place.
     async fn ask_once(
         &self,
         nodes: &[NodeId],

@@ -41,6 +41,7 @@ pub(crate) trait Reply: Sized {
     fn open(fields: Envelope) -> Option<Self>;
 }
 
+/// The fields of a struct in JSON. Any other value has none.
 fn fields_of(reply: &impl Serialize) -> Envelope {
     match json!(reply) {
         Value::Object(fields) => fields,
@@ -82,6 +83,7 @@ impl Reply for NodeFacts {
     }
 }
 
+// Implements `Reply` for each line of the form `Reply(details of the question) => Question`.
 macro_rules! replies {
     ($($reply:ident($about:tt: $details:ty) => $question:ident $(($value:expr))?,)*) => {$(
         impl Reply for $reply {
@@ -364,6 +366,7 @@ pub(crate) struct GrantsReply {
 }
 
 impl GrantsReply {
+    /// `ranges` is `None` if the node has forgotten some grants. The caller sets `is_starting`.
     pub(crate) fn new(ranges: Option<Vec<Grant>>) -> GrantsReply {
         GrantsReply {
             ranges,

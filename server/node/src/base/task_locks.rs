@@ -17,7 +17,8 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(10);
 /// The interval between two signs of life during a wait.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Gives the files below each new or removed quota their project.
+/// Marks the files below each new or removed directory quota with the project that they count
+/// against now.
 pub(crate) async fn mark_projects(
     fs: &FileSystem,
     purpose: Purpose,
@@ -34,7 +35,8 @@ pub(crate) async fn mark_projects(
     Ok(())
 }
 
-/// Takes the right to change projects, and ends the markings that a crash has interrupted.
+/// Takes the token that allows changes to the projects of directory quotas. Then finishes any
+/// marking of files that a crash has interrupted.
 pub(crate) async fn begin_projects(
     id: FsId,
     fs: &FileSystem,
@@ -45,6 +47,7 @@ pub(crate) async fn begin_projects(
     Ok(task_lock)
 }
 
+/// The refusal for a second collector on the file system with this name.
 pub(crate) fn busy(name: &str) -> Failure {
     Failure::new(format!(
         "garbage collection is already running on {name}; see 'pulsar gc status'"
@@ -62,7 +65,8 @@ pub(crate) enum Task {
 }
 
 impl Task {
-    /// Takes the task's token.
+    /// Takes the task's token. It waits as long as another holder has it, and reports that as
+    /// progress.
     pub(crate) async fn task_lock(
         self,
         id: FsId,
@@ -79,7 +83,8 @@ impl Task {
     }
 }
 
-/// Takes the token of the file system's only collector.
+/// Takes the token of the file system's only collector. Fails if it does not get it within
+/// `LOCK_TIME_MAX`.
 pub(crate) async fn lock_collector(fs: &FileSystem, id: FsId, name: &str) -> Outcome<TokenSet> {
     let task_lock = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
     match tokio::time::timeout(LOCK_TIME_MAX, fs.disk().acquire(&task_lock)).await {

@@ -49,12 +49,13 @@ impl fmt::Display for Wait {
 }
 
 impl NodeBase {
-    /// A node that is cut off is still a member in its own view. Only its lease shows the
-    /// difference.
+    /// Whether this node is a member and reaches the majority. A node that is cut off is still a
+    /// member in its own view, so this also checks its lease.
     pub fn is_in_majority(&self) -> bool {
         self.cluster.view().borrow().member && self.cluster.lease_valid()
     }
 
+    /// The cause that holds commands up at this moment, if there is one.
     pub(crate) fn wait(&self) -> Option<Wait> {
         if !self.is_in_majority() {
             return Some(Wait::Majority);
@@ -65,8 +66,9 @@ impl NodeBase {
         })
     }
 
-    /// Waits for the nodes that may return with unwritten changes. They keep these only if each
-    /// other node remembers what it has used meanwhile, and a new daemon does not.
+    /// Waits, for a limited time, for the nodes that may return with unwritten changes. Such a node
+    /// keeps its changes only if all others remember what they have used meanwhile, and a restart
+    /// of this daemon would forget that.
     pub async fn wait_for_absent(&self, answers: &Answers) {
         let returned = until(|| !self.sld.expects_return() || answers.is_closed());
         let is_absence = |wait: &Wait| matches!(wait, Wait::Absent { .. });
@@ -74,8 +76,8 @@ impl NodeBase {
         let _ = tokio::time::timeout(ABSENCE_TIME_MAX, waiting).await;
     }
 
-    /// Returns once some data has no current copy in service, but not within a command's first
-    /// moments.
+    /// Returns once some mirror has no current copy in service. The first look comes after
+    /// `EXPLANATION_INTERVAL`, so a quick command ends before it.
     pub async fn until_data_is_away(&self) {
         loop {
             tokio::time::sleep(EXPLANATION_INTERVAL).await;
@@ -89,7 +91,8 @@ impl NodeBase {
         }
     }
 
-    /// Runs a command, and sends one note about the first wait that concerns it.
+    /// Runs a command. If it takes long while the node has a cause to wait that `concerns` accepts,
+    /// the client gets one note about that cause.
     pub(crate) async fn explaining<T>(
         &self,
         answers: &Answers,
@@ -113,6 +116,7 @@ impl NodeBase {
         }
     }
 
+    /// Whether this node and the other one are both in the majority, as far as this one knows.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.is_in_majority() && self.config().up().contains(&node)
     }

@@ -43,6 +43,7 @@ struct Checked {
 }
 
 impl Checked {
+    /// The report for the administrator: the findings of the check, and the files with lost blocks.
     async fn report(&self) -> TaskReport {
         let mut found = self.found.clone();
         self.hurt.drop_repeats(&mut found);
@@ -51,7 +52,9 @@ impl Checked {
         report
     }
 
-    /// The same, after the changes that a repair would make.
+    /// The report of a dry run: the changes that a repair would make, followed by the findings.
+    /// `older` is the choice about older versions of lost blocks, if the administrator has made
+    /// one.
     async fn preview(&self, older: Option<OlderVersions>) -> TaskReport {
         let mut plan = match older {
             Some(OlderVersions::Accept) => self.hurt.acceptances("would"),
@@ -59,7 +62,9 @@ impl Checked {
             None => Vec::from_iter(self.hurt.open_choice()),
         };
         // Nobody knows what remains to be rebuilt once the older metadata is back.
-        if older != Some(OlderVersions::Accept) || self.hurt.open_choice().is_none() {
+        let restores_metadata =
+            older == Some(OlderVersions::Accept) && self.hurt.open_choice().is_some();
+        if !restores_metadata {
             plan.extend(repair::plan(&self.hurt.name, &self.fs, &self.found).await);
         }
 
@@ -91,6 +96,8 @@ impl DamageTopic {
         self.or_check_partly(name, answers, Box::pin(check)).await
     }
 
+    /// Checks a file system, and finds its files with lost blocks. It waits for mirrors that are
+    /// out of reach.
     async fn check_fully(&self, name: &str, answers: &Answers) -> Outcome<Checked> {
         let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
         let began = self.base.config().epoch;
@@ -127,7 +134,9 @@ impl DamageTopic {
             .await
     }
 
-    /// Repairs a file system in use, and checks it again.
+    /// Checks a file system in use, repairs it, and checks it again. A dry run only lists the
+    /// changes. `older` is the choice about older versions of lost blocks, if the administrator has
+    /// made one.
     pub async fn repair(
         self: &Arc<Self>,
         name: &str,
@@ -152,28 +161,41 @@ impl DamageTopic {
         };
         let checked = checked?;
         let id = checked.id;
-        let has_work =
-            !checked.found.is_clean() || older.is_some() || !checked.hurt.hurt.unmatched.is_empty();
+        let may_free_lost_blocks = !checked.hurt.hurt.unmatched.is_empty();
+        let has_work = !checked.found.is_clean() || older.is_some() || may_free_lost_blocks;
         if !has_work && Copies::of(&self.base.config(), id) != Copies::Ready {
             return Ok(checked.report().await);
         }
 
-        let (epoch, _lock) = loop {
-            let epoch = self.until_copies_rest(id, name, answers).await?;
-            // The collector would mistake inodes without an entry for lost ones.
-            match lock_collector(&checked.fs, id, name).await {
-                Err(_) if !self.base.config().suspects(id).is_empty() => {
-                    tell(answers)("waiting for the automatic repair", 0, 1)
-                }
-                task_lock => break (epoch, task_lock?),
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        };
-
+        let (epoch, _lock) = self.lock_for_repair(&checked.fs, id, name, answers).await?;
         Box::pin(self.repair_in_epoch(epoch, name, checked, older, answers)).await
     }
 
-    /// The caller must hold the collector's lock.
+    /// Waits until no copies move, and takes the collector's lock. Returns the epoch for the repair
+    /// and the lock. The collector must not run, because it would mistake inodes without an entry
+    /// for lost ones.
+    async fn lock_for_repair(
+        &self,
+        fs: &FileSystem,
+        id: FsId,
+        name: &str,
+        answers: &Answers,
+    ) -> Outcome<(Epoch, sld::TokenSet)> {
+        loop {
+            let epoch = self.until_copies_rest(id, name, answers).await?;
+            match lock_collector(fs, id, name).await {
+                // After a revert has closed mirrors, the automatic repair takes the same lock.
+                Err(_) if !self.base.config().suspects(id).is_empty() => {
+                    tell(answers)("waiting for the automatic repair", 0, 1)
+                }
+                task_lock => return Ok((epoch, task_lock?)),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Repairs the findings of a check, and reports the changes and the remaining damage. It makes
+    /// changes only while the cluster stays in `epoch`. The caller must hold the collector's lock.
     async fn repair_in_epoch(
         &self,
         epoch: Epoch,
@@ -191,7 +213,7 @@ impl DamageTopic {
         } = checked;
         let fs = fs.for_purpose(sld::Purpose::Repair);
         let failed = |error| failed_repair(name, error);
-        let is_whole = || self.base.config().epoch == epoch;
+        let is_same_epoch = || self.base.config().epoch == epoch;
         let progress = &mut tell(answers);
         let mut log = RepairLog::default();
         let mut files = RepairedFiles::new(self, name, &fs);
@@ -215,11 +237,19 @@ impl DamageTopic {
         }
 
         for round in [Round::First, Round::AfterFreeing] {
-            found = repair_into(&mut log, name, &fs, found, &is_whole, &mut files, progress)
-                .await
-                .map_err(failed)?;
+            found = repair_into(
+                &mut log,
+                name,
+                &fs,
+                found,
+                &is_same_epoch,
+                &mut files,
+                progress,
+            )
+            .await
+            .map_err(failed)?;
             hurt = self.hurt_files(id, name, &fs, answers).await?;
-            if round == Round::AfterFreeing || !is_whole() {
+            if round == Round::AfterFreeing || !is_same_epoch() {
                 break;
             }
             let freed = self
@@ -296,6 +326,8 @@ enum Copies {
 }
 
 impl Copies {
+    /// Judges the copies for a repair of `fs`. Only its own copies count as missing, but a move in
+    /// any file system delays the repair, because it starts new epochs.
     fn of(config: &Config, fs: FsId) -> Copies {
         let is_good = |copy: &Member| copy.state == MemberState::InSync && config.serves(copy.disk);
         let mut missing = BTreeSet::new();
@@ -305,17 +337,17 @@ impl Copies {
                 .filesystems
                 .get(&mirror.fs)
                 .map_or(0, |fs| usize::from(fs.copies));
-            let is_full = config.count_copies(mirror, is_good) >= wanted;
+            let has_all_copies = config.count_copies(mirror, is_good) >= wanted;
             for copy in mirror.members.iter().filter(|copy| !is_good(copy)) {
                 match copy.state {
-                    // The target of a move has only what the other copies gave it.
-                    MemberState::Syncing { since: Epoch(0) } if is_full => is_moving = true,
-                    MemberState::Stale { since: Epoch(0) } if is_full => {}
-                    _ if mirror.fs == fs => missing.extend(
-                        config
-                            .node_of(copy.disk)
-                            .map(|node| node_name(config, node)),
-                    ),
+                    // Epoch 0 marks a copy that is made anew. As the target of a move, it has only
+                    // what the other copies gave it.
+                    MemberState::Syncing { since: Epoch(0) } if has_all_copies => is_moving = true,
+                    MemberState::Stale { since: Epoch(0) } if has_all_copies => {}
+                    _ if mirror.fs == fs => {
+                        let node = config.node_of(copy.disk);
+                        missing.extend(node.map(|node| node_name(config, node)));
+                    }
                     _ => {}
                 }
             }
@@ -331,10 +363,11 @@ impl Copies {
     }
 }
 
-/// Whether the balancing has another step. Between two moves, it pauses until the disks have
-/// cleared the vacated space.
+/// Whether the cluster is going to move or remove another copy. Between two moves it pauses until
+/// the disks have cleared the vacated space, so this asks the planner as if they had.
 fn will_balance(config: &Config) -> bool {
-    // Nothing balances beside an absent copy, and the planner's next drop may wait for its return.
+    // Nothing balances while a copy is absent, and the planned removal of a copy may wait for its
+    // return.
     let mut copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
     if copies.any(|copy| matches!(copy.state, MemberState::Stale { .. })) {
         return false;

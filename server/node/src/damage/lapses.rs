@@ -1,5 +1,7 @@
 //! Narrows the lapses that begin in the middle of an epoch.
 //!
+//! A *lapse* is a range of snapshots that the current copies of some mirrors may have missed.
+//!
 //! A healthy cluster stays in one epoch for months. So after a disk has returned from an image, the
 //! epoch cannot tell the snapshots before the image from those after it, and all of them lapse. The
 //! running node with the lowest id then looks for the last write on that disk.
@@ -20,13 +22,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(10);
 
 impl DamageTopic {
-    /// Narrows lapses until the node stops.
+    /// Narrows the ranges of snapshots that outdated copies may have missed, until the node stops.
+    /// Only the running node with the lowest id does this.
     pub(super) async fn narrow_lapses(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;
             let view = self.base.cluster.view().borrow().clone();
-            let is_first = view.config.up().first() == Some(&view.me);
-            if !view.member || view.recovered != Layer::Fs || !is_first {
+            let has_lowest_id = view.config.up().first() == Some(&view.me);
+            if !view.member || view.recovered != Layer::Fs || !has_lowest_id {
                 continue;
             }
 
@@ -40,15 +43,16 @@ impl DamageTopic {
         }
     }
 
-    /// Narrows the lapses of one disk, if any need that.
+    /// Finds the first lapse whose copies have stopped at an unknown moment of an epoch, and looks
+    /// for their last write. That write narrows all lapses of the same disk and epoch.
     async fn narrow_first(self: &Arc<Self>, id: FsId, name: &str, all: &[Lapse]) -> Outcome<()> {
-        let open = |lapse: &Lapse| Some((lapse.disk, lapse.stopped_in?));
-        let Some((disk, stopped_in)) = all.iter().find_map(open) else {
+        let disk_and_epoch = |lapse: &Lapse| Some((lapse.disk, lapse.stopped_in?));
+        let Some((disk, stopped_in)) = all.iter().find_map(disk_and_epoch) else {
             return Ok(());
         };
         let mut mirrors = VecSet::new();
         for lapse in all {
-            if open(lapse) == Some((disk, stopped_in)) {
+            if disk_and_epoch(lapse) == Some((disk, stopped_in)) {
                 mirrors.extend(&lapse.mirrors);
             }
         }

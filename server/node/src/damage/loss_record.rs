@@ -1,6 +1,9 @@
 //! Keeps this node's record of losses: in memory, in the state directory, and in step with the
 //! other nodes.
 //!
+//! A *note* is a loss that another process has left for the next daemon. A node's *mark* is its
+//! last loss and the time up to which its losses are acknowledged. All nodes know all marks.
+//!
 //! Invariants:
 //! - The record has the losses of earlier daemons before this one answers a command.
 //! - A note disappears only after the record with its loss is durable.
@@ -59,6 +62,7 @@ pub(super) struct InheritedLoss {
 }
 
 impl InheritedLoss {
+    /// Whether this loss has exactly these inodes of this file system.
     pub(super) fn is_of(&self, fs: &str, inodes: &BTreeSet<u64>) -> bool {
         self.fs == fs && self.inodes == *inodes
     }
@@ -73,25 +77,28 @@ pub(super) struct Succession {
 }
 
 impl LossRecord {
+    /// The last loss of each node, and the time up to which its losses are acknowledged.
     pub(crate) fn marks(&self) -> Marks {
         self.record.lock().marks().clone()
     }
 
-    /// Whether this node has an unacknowledged loss that is more than a lack of proof.
+    /// Whether this node has an unacknowledged loss that is certain. A lock that is lost only
+    /// because the node cannot prove that nobody else took it does not count.
     pub(super) fn has_proved_loss(&self) -> bool {
         self.record.lock().own().any(|loss| !loss.is_unproved)
     }
 
-    /// See [`Record::just_listed`].
+    /// The inodes whose loss was recorded a moment ago. See [`Record::just_listed`].
     pub(super) fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
         self.record.lock().just_listed(fs, now_ms)
     }
 
-    /// See [`Record::lost_stores`].
+    /// This node's losses of writes to the mapped pages of the files with this inode number.
     pub(super) fn lost_stores(&self, fs: FsId, inode: u64) -> Vec<Loss> {
         self.record.lock().lost_stores(fs, inode).cloned().collect()
     }
 
+    /// Changes the record, and wakes the tasks that save it and tell the other nodes.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let result = change(&mut self.record.lock());
         self.changed.send_replace(());
@@ -109,7 +116,8 @@ impl LossRecord {
         }
     }
 
-    /// Makes the record durable.
+    /// Makes the record durable, and then removes the notes from which it has taken losses. It does
+    /// nothing until the old record is loaded.
     async fn write(&self) -> io::Result<()> {
         let Some(host) = self.host.get().cloned() else {
             return Ok(());
@@ -149,6 +157,21 @@ fn read_record(host: &dyn Host) -> io::Result<Record> {
     }
 }
 
+/// Lists the blocked programs of each file system once: in the last of its losses that can block
+/// programs.
+fn add_blocked_programs(losses: &mut [Loss], blocklist: &dyn Blocklist) {
+    let can_block = |loss: &Loss| {
+        !loss.is_of_mirrors() && !loss.cause.is_of_stores() && loss.cause != Cause::Repair
+    };
+    let mut seen_filesystems = BTreeSet::new();
+    for loss in losses.iter_mut().rev().filter(|loss| can_block(loss)) {
+        loss.blocked = match &loss.fs {
+            Some(fs) if seen_filesystems.insert(fs.clone()) => blocklist.blocked(fs),
+            _ => Vec::new(),
+        };
+    }
+}
+
 impl DamageTopic {
     /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
     pub fn unblock_programs(&self) {
@@ -160,9 +183,9 @@ impl DamageTopic {
         let _ = self.losses.blocklist.set(blocklist);
     }
 
-    /// Loads the record, adds the losses that it lacks, and keeps it from now on. Other processes
-    /// have `found` these losses, each with its key. `remove_notes` runs once the record is
-    /// durable.
+    /// Loads the record, and starts the tasks that save and share it. `name` is this node's name.
+    /// `found` has the losses that other processes have noted, each with a key that prevents a
+    /// duplicate. `remove_notes` runs once the record has them durably.
     pub async fn keep_losses(
         self: &Arc<Self>,
         name: &str,
@@ -185,19 +208,20 @@ impl DamageTopic {
         });
 
         let _ = self.losses.me.set(self.base.cluster.local());
-        self.losses.change(|heard| {
-            record.merge(self.base.cluster.local(), heard.marks());
-            *heard = record;
+        // Other nodes may have told this daemon of their losses already.
+        self.losses.change(|in_memory| {
+            record.merge(self.base.cluster.local(), in_memory.marks());
+            *in_memory = record;
         });
 
-        let is_new = !found.is_empty();
+        let has_found_any = !found.is_empty();
         for (key, loss) in found {
             self.add_loss_as(name, loss, key);
         }
         *self.losses.remove_notes.lock().await = Some(remove_notes);
 
         let _ = self.losses.host.set(self.base.host.clone());
-        if is_new {
+        if has_found_any {
             // A mount erases the loss from its mount state when it continues.
             let _ = self.losses.save().await;
         }
@@ -207,7 +231,8 @@ impl DamageTopic {
         self.base.spawn(self.clone().spread_losses());
     }
 
-    /// Searches for the paths that the record lacks, and watches the files with lost stores.
+    /// Searches for the paths that the record lacks. Also watches each file that has lost writes to
+    /// its mapped pages, because that loss ends when the file is removed.
     fn follow_recorded_files(self: &Arc<Self>) {
         let unnamed = Vec::from_iter(self.losses.record.lock().unnamed().cloned());
         for loss in unnamed {
@@ -227,16 +252,15 @@ impl DamageTopic {
         (!is_saved).then(|| self.losses.record.lock().own().cloned().collect())
     }
 
-    /// Whether the automatic collector and trims must leave a file system alone. After
-    /// `pulsar recover`, and in a cluster without the safeguards, only the record of losses knows
-    /// that.
+    /// Whether the automatic collector and trims must leave a file system alone, because its blocks
+    /// may hold parts of files that a revert has lost. After `pulsar recover`, and in a cluster
+    /// without the safeguards, only the record of losses knows that.
     pub(crate) fn keeps_remains(&self, fs: FsId) -> bool {
-        self.base.config().keeps_remains(fs)
-            || self
-                .losses
-                .marks()
-                .open()
-                .any(|(_, loss)| loss.cause.has_reverted())
+        if self.base.config().keeps_remains(fs) {
+            return true;
+        }
+        let marks = self.losses.marks();
+        marks.open().any(|(_, loss)| loss.cause.has_reverted())
     }
 
     /// Acknowledges all reverted mirrors. Returns whether there were any.
@@ -247,22 +271,20 @@ impl DamageTopic {
             .keys()
             .any(|fs| config.has_unacknowledged_loss(*fs));
         if has_any {
-            self.base
-                .propose(Command::Pool(PoolCommand::Acknowledge(config.epoch)))
-                .await?;
+            let command = Command::Pool(PoolCommand::Acknowledge(config.epoch));
+            self.base.propose(command).await?;
         }
         Ok(has_any)
     }
 
     /// Records a loss of this node, and reports it as an event. Returns it as recorded.
     pub(crate) fn add_loss(&self, loss: Loss) -> Option<Loss> {
-        self.add_loss_as(
-            &node_name(&self.base.config(), self.base.cluster.local()),
-            loss,
-            None,
-        )
+        let name = node_name(&self.base.config(), self.base.cluster.local());
+        self.add_loss_as(&name, loss, None)
     }
 
+    /// Records a loss under this node's `name`, and reports it as an event. Returns it as recorded,
+    /// or `None` if the record has had a loss with the same `key`.
     fn add_loss_as(&self, name: &str, loss: Loss, key: Option<String>) -> Option<Loss> {
         let loss = self
             .losses
@@ -276,11 +298,11 @@ impl DamageTopic {
         let mut record = self.losses.record.lock();
         let before = record.marks().clone();
         let me = self.base.cluster.local();
-        let open_count = record.open_count(me);
+        let open_before = record.open_count(me);
         record.merge(me, theirs);
 
         let is_news = *record.marks() != before;
-        let is_acknowledged = record.open_count(me) < open_count;
+        let is_acknowledged = record.open_count(me) < open_before;
         drop(record);
         if is_acknowledged {
             self.losses.unblock_programs();
@@ -305,7 +327,8 @@ impl DamageTopic {
         }
     }
 
-    /// Tells the other nodes after each change of the record, and in each new epoch.
+    /// Shares the marks with the other nodes after each change of the record, and in each new
+    /// epoch. It tries again while a node gives no answer.
     async fn spread_losses(self: Arc<Self>) {
         let mut changes = self.losses.changed.subscribe();
         let mut views = self.base.cluster.view();
@@ -321,7 +344,8 @@ impl DamageTopic {
         }
     }
 
-    /// Exchanges marks with the nodes that are up. Returns whether all have answered.
+    /// Learns the losses and acknowledgements that the running nodes know, and sends the sum to
+    /// those that lack a part of it. Returns whether all have answered.
     pub async fn share_losses(&self) -> bool {
         let up: Vec<NodeId> = self.base.config().up().into_iter().collect();
         let answers = self.base.ask::<NodeFacts>(&up, ()).await;
@@ -339,7 +363,7 @@ impl DamageTopic {
         heard.len() == behind.len() && answers.len() == up.len()
     }
 
-    /// This node's losses. The last one of each file system lists the blocked programs.
+    /// This node's losses, with the programs that they block.
     pub(crate) fn local_losses(&self) -> Vec<Loss> {
         let me = self.base.cluster.local();
         let record = self.losses.record.lock();
@@ -348,18 +372,8 @@ impl DamageTopic {
         drop(record);
 
         if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
-            let mut listed = BTreeSet::new();
-            let blocks = |loss: &Loss| {
-                !loss.is_of_mirrors() && !loss.cause.is_of_stores() && loss.cause != Cause::Repair
-            };
-            for loss in losses.iter_mut().rev().filter(|loss| blocks(loss)) {
-                loss.blocked = match &loss.fs {
-                    Some(fs) if listed.insert(fs.clone()) => blocklist.blocked(fs),
-                    _ => Vec::new(),
-                };
-            }
+            add_blocked_programs(&mut losses, &*blocklist);
         }
-
         losses
     }
 
@@ -371,21 +385,18 @@ impl DamageTopic {
 
         let config = self.base.config();
         let name = node_name(&config, self.base.cluster.local());
-        BlockedStatus::sum_up(
-            &name,
-            config
-                .filesystems
-                .values()
-                .map(|fs| (fs.name.as_str(), blocklist.blocked(&fs.name))),
-        )
+        let names = config.filesystems.values().map(|fs| fs.name.as_str());
+        let blocked_by_fs = names.map(|fs| (fs, blocklist.blocked(fs)));
+        BlockedStatus::sum_up(&name, blocked_by_fs)
     }
 
-    /// The losses of all nodes.
+    /// The report of `pulsar losses`: the unacknowledged losses of all nodes, and the files with
+    /// lost blocks. For a node that gives no answer, it has only the last loss.
     pub async fn all_losses(&self) -> LossReport {
         let me = self.base.cluster.local();
-        let current = self.base.cluster.lease_valid();
+        let is_current = self.base.cluster.lease_valid();
         let mut up = VecSet::new();
-        if current {
+        if is_current {
             self.share_losses().await;
             up = self.base.config().up();
         }
@@ -399,7 +410,7 @@ impl DamageTopic {
         let mut answers = self.base.ask::<LossesReply>(&others, ()).await;
         let mut report = LossReport {
             schema_version: SCHEMA_VERSION,
-            current,
+            current: is_current,
             ..LossReport::default()
         };
 
@@ -420,7 +431,7 @@ impl DamageTopic {
             }
         }
 
-        // The records have the keys of the inodes, which outlast a switch of the numbers.
+        // The records name inodes by internal keys. The report shows the numbers that programs see.
         let config = self.base.config();
         for file in report.items.iter_mut().flat_map(|loss| &mut loss.files) {
             file.inode = config.inode_number(file.inode);
@@ -455,7 +466,8 @@ impl DamageTopic {
         }
     }
 
-    /// Acknowledges the losses in the nodes' records. Returns one line for each node.
+    /// Acknowledges the losses in the nodes' records. Returns a line of text for each node that had
+    /// any.
     async fn acknowledge_record(&self) -> Outcome<Vec<String>> {
         self.share_losses().await;
         let acknowledged = self.losses.change(Record::acknowledge);

@@ -26,7 +26,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl DamageTopic {
-    /// Records this node's findings until the node stops.
+    /// Announces the lost blocks that this node finds, and enters them into the cluster's list,
+    /// until the node stops.
     pub(super) async fn record_lost_blocks(self: Arc<Self>) {
         let news = self.base.mirror.lost_news();
         let mut announced = LostBlocks::default();
@@ -38,16 +39,17 @@ impl DamageTopic {
             }
 
             let found = news.unrecorded(&self.base.config());
-            let runs = found.runs().iter().copied();
-            let fresh = Vec::from_iter(runs.clone().flat_map(|run| announced.news_in(run)));
+            let runs = found.runs().iter();
+            let fresh = Vec::from_iter(runs.flat_map(|run| announced.news_in(*run)));
             if !fresh.is_empty() {
                 self.base
                     .spawn(self.clone().announce_lost_blocks(fresh.clone()));
             }
 
+            let changes = found.runs().iter().copied().map(LostBlockChange::Found);
+            let is_recorded = self.change_lost_blocks(changes.collect()).await;
+
             // A write may have healed a block before the servers knew that they must watch it.
-            let changes = runs.map(LostBlockChange::Found).collect();
-            let is_recorded = self.change_lost_blocks(changes).await;
             let to_recheck = if is_recorded { found.runs() } else { &fresh };
             for run in to_recheck {
                 news.ask_for_recheck(run.span);
@@ -58,18 +60,18 @@ impl DamageTopic {
         }
     }
 
-    /// Returns whether the cluster's list has the changes. If not, the caller must try again.
+    /// Proposes changes to the cluster's list. Returns whether it has taken them in time. If not,
+    /// the caller must try again.
     async fn change_lost_blocks(&self, changes: Vec<LostBlockChange>) -> bool {
         if changes.is_empty() {
             return true;
         }
-        let proposal = self
-            .base
-            .propose(Command::Pool(PoolCommand::LostBlocks(changes)));
+        let command = Command::Pool(PoolCommand::LostBlocks(changes));
+        let proposal = self.base.propose(command);
         matches!(timeout(CHANGE_TIME_MAX, proposal).await, Ok(Ok(_)))
     }
 
-    /// The cluster's list, and this node's findings that it lacks.
+    /// The cluster's list of lost blocks, plus those that this node has found but not yet entered.
     fn known_lost_blocks(&self) -> LostBlocks {
         let unrecorded = self.base.mirror.lost_news().findings();
         let mut list = self.base.config().lost_blocks.clone();
@@ -79,13 +81,14 @@ impl DamageTopic {
         list
     }
 
-    /// The cluster's list, and the findings that it lacks of all nodes within reach.
+    /// The cluster's list of lost blocks, plus those that any node has found but not yet entered.
+    /// Without a valid lease, this node asks no other one, and adds only its own.
     pub async fn all_lost_blocks(&self) -> LostBlocks {
-        let mut up = Vec::new();
+        let mut nodes_to_ask = Vec::new();
         if self.base.cluster.lease_valid() {
-            up.extend(self.base.config().up());
+            nodes_to_ask.extend(self.base.config().up());
         }
-        let answers = self.base.ask::<NodeFacts>(&up, ()).await;
+        let answers = self.base.ask::<NodeFacts>(&nodes_to_ask, ()).await;
 
         let mut list = self.known_lost_blocks();
         for facts in answers.values() {
@@ -101,6 +104,7 @@ impl DamageTopic {
         let all = self.all_lost_blocks().await;
         let config = self.base.config();
         for run in all.runs().iter().filter(|run| !run.is_acknowledged) {
+            // The list must have a block before it can mark it as acknowledged.
             let unrecorded = config.lost_blocks.news_in(*run);
             changes.extend(unrecorded.into_iter().map(LostBlockChange::Found));
             changes.push(LostBlockChange::Acknowledged(run.span));

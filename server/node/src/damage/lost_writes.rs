@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// It checks that file's path less often, because this takes the tokens of all directories above.
 const POLLS_PER_PATH: u64 = 5;
 
-/// Records a loss that a mount reports, and returns at once. The names of the files follow as they
-/// are found.
+/// Records that a mount has lost the unwritten changes of these files, unless the record has that
+/// loss already. It returns at once, and the paths of the files follow as they are found.
 pub fn tell(topic: &Arc<DamageTopic>, fs: &str, files: &[Ino]) {
     let inodes = BTreeSet::from_iter(files.iter().map(|ino| ino.0));
     let inherited = topic.losses.inherited.lock();
@@ -42,11 +42,13 @@ pub fn tell(topic: &Arc<DamageTopic>, fs: &str, files: &[Ino]) {
     let mut files = files.to_vec();
     files.retain(|ino| !listed.contains(&ino.0));
     if !files.is_empty() {
-        record(topic, loss_now(topic, present_cause(topic, fs), fs, &files));
+        let cause = present_cause(topic, fs);
+        record(topic, loss_now(topic, cause, fs, &files));
     }
 }
 
-/// Like [`tell`], for locks that programs have lost, each with its file.
+/// Records that programs have lost these locks, each with its file. It returns at once, and the
+/// paths of the files follow as they are found.
 pub fn tell_locks(topic: &Arc<DamageTopic>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
     if locks.is_empty() {
         return;
@@ -54,11 +56,12 @@ pub fn tell_locks(topic: &Arc<DamageTopic>, fs: &str, locks: Vec<(Ino, LockHolde
 
     let inherited = topic.losses.inherited.lock();
     let found = inherited.iter().find(|loss| loss.fs == fs);
-    let earlier = found.map(|loss| loss.cause);
+    let inherited_cause = found.map(|loss| loss.cause);
     drop(inherited);
-    let cause = earlier.unwrap_or_else(|| cause_of_lost_locks(topic, fs));
+    let cause = inherited_cause.unwrap_or_else(|| cause_of_lost_locks(topic, fs));
 
-    // `status` shows only a node's last loss, and a doubt must not hide an earlier one there.
+    // A loss is unproved if the node only lacks the proof that nobody else has taken the locks.
+    // `status` shows only a node's last loss, so such a doubt must not hide a certain loss there.
     let mut is_unproved = !cause.has_reverted() && !topic.losses.has_proved_loss();
     for ino in BTreeSet::from_iter(locks.iter().map(|(ino, _)| *ino)) {
         is_unproved &= topic.base.locks.take_unproved(ino.object());
@@ -75,8 +78,8 @@ pub fn tell_locks(topic: &Arc<DamageTopic>, fs: &str, locks: Vec<(Ino, LockHolde
     record(topic, loss);
 }
 
-/// Like [`tell`], for a file that could not take the stores into its mappings. The report ends when
-/// the file is removed or replaced.
+/// Records that a file could not take a program's writes to its mapped pages, unless the record has
+/// that loss already. The report ends when the file is removed or replaced.
 pub fn tell_stores(
     topic: &Arc<DamageTopic>,
     fs: FsId,
@@ -107,13 +110,16 @@ pub fn tell_stores(
     }
 }
 
-/// Ends the report of a file's lost stores, because a program has emptied the file.
+/// Ends the reports of lost writes to the mapped pages of a file, because a program has emptied the
+/// file.
 pub fn tell_emptied(topic: &DamageTopic, fs: FsId, ino: Ino) {
     for loss in topic.losses.lost_stores(fs, ino.0) {
         end_stores(topic, loss.time_ms);
     }
 }
 
+/// Takes a loss of writes to mapped pages out of the record, and raises an event about that.
+/// `time_ms` identifies the loss.
 fn end_stores(topic: &DamageTopic, time_ms: u64) {
     let me = topic.base.cluster.local();
     let Some(loss) = topic.losses.change(|record| record.end(me, time_ms)) else {
@@ -129,18 +135,19 @@ fn end_stores(topic: &DamageTopic, time_ms: u64) {
     }
 }
 
-/// Ends a loss of stores once its file is gone, and keeps its path current until then. Any node can
-/// remove or rename the file, so this polls.
+/// Ends a loss of writes to mapped pages once its file is gone, and keeps the file's path current
+/// until then. Any node can remove or rename the file, so this polls.
 pub(super) async fn end_with_file(topic: Arc<DamageTopic>, loss: Loss) {
     let Some((fs, file)) = loss.fs_id.zip(loss.files.first()) else {
         return;
     };
 
     let mut recorded_path = None;
-    for look in 1u64.. {
+    for poll in 1u64.. {
         tokio::time::sleep(POLL_INTERVAL).await;
         let listed = topic.losses.lost_stores(fs, file.inode);
-        if listed.iter().all(|other| other.time_ms != loss.time_ms) {
+        let is_still_listed = listed.iter().any(|other| other.time_ms == loss.time_ms);
+        if !is_still_listed {
             return;
         }
         if !topic.base.cluster.lease_valid() {
@@ -151,7 +158,7 @@ pub(super) async fn end_with_file(topic: Arc<DamageTopic>, loss: Loss) {
         }
 
         // Administrators remove what the report names, and the old name may be a sound file's now.
-        if look.is_multiple_of(POLLS_PER_PATH)
+        if poll.is_multiple_of(POLLS_PER_PATH)
             && let Some(path) = present_path(&topic, fs, file).await
             && recorded_path.as_ref() != Some(&path)
         {
@@ -203,6 +210,8 @@ fn name_of(topic: &DamageTopic, id: FsId) -> Option<String> {
     config.filesystems.get(&id).map(|fs| fs.name.clone())
 }
 
+/// Whether a file is removed, or another file has its inode number now. The removal may not be
+/// durable yet.
 async fn is_gone(fs: &FileSystem, file: &LostFile) -> bool {
     match fs.attributes(Ino(file.inode)).await {
         Ok(found) => {
@@ -213,7 +222,7 @@ async fn is_gone(fs: &FileSystem, file: &LostFile) -> bool {
     }
 }
 
-/// Records a loss of this node's programs.
+/// Records a loss of this node's programs, and starts the search for the paths of its files.
 fn record(topic: &Arc<DamageTopic>, mut loss: Loss) {
     loss.by_revert = loss.cause.has_reverted();
     if let Some(loss) = topic.add_loss(loss) {
@@ -221,17 +230,20 @@ fn record(topic: &Arc<DamageTopic>, mut loss: Loss) {
     }
 }
 
-/// Why programs lose changes or locks while this daemon runs.
+/// Why programs lose changes or locks at this moment: a revert of the file system, or else that
+/// this node was cut off.
 fn present_cause(topic: &DamageTopic, fs: &str) -> Cause {
     let config = topic.base.config();
     let Some((id, _)) = config.fs_named(fs) else {
         return Cause::CutOff;
     };
 
-    // The kernel's dirty pages and a restarted daemon's mounts come after the disk's own revert.
+    // The kernel's dirty pages and a restarted daemon's mounts report their losses only after the
+    // disk has finished its revert. So a node that was up during the revert still blames it.
     let up_since = config.up_since(topic.base.cluster.local());
-    let has_stayed = topic.base.cluster.lease_valid() && config.last_revert(id).abandons(up_since);
-    let follows_revert = has_stayed && config.keeps_remains(id);
+    let was_up_at_revert =
+        topic.base.cluster.lease_valid() && config.last_revert(id).abandons(up_since);
+    let follows_revert = was_up_at_revert && config.keeps_remains(id);
     if follows_revert || topic.base.sld.disk(id).is_reverting() {
         cause_of(&config, id)
     } else {
@@ -239,20 +251,26 @@ fn present_cause(topic: &DamageTopic, fs: &str) -> Cause {
     }
 }
 
-/// A mount finds the programs that others have overtaken only after it has continued.
+/// Why programs lose locks at this moment. A mount that this daemon has taken over finds only later
+/// that other nodes have taken its locks. So within the same incarnation, the end of the previous
+/// daemon is the cause, and not a cut-off.
 fn cause_of_lost_locks(topic: &DamageTopic, fs: &str) -> Cause {
     let cause = present_cause(topic, fs);
     let succession = *topic.losses.succession.lock();
     match succession {
-        Some(takeover) if cause == Cause::CutOff && takeover.successor == own_life(topic) => {
+        Some(takeover)
+            if cause == Cause::CutOff && takeover.successor == own_incarnation(topic) =>
+        {
             takeover.cause
         }
         _ => cause,
     }
 }
 
-fn own_life(topic: &DamageTopic) -> cluster::Incarnation {
-    topic.base.config().life_of(topic.base.cluster.local()).1
+fn own_incarnation(topic: &DamageTopic) -> cluster::Incarnation {
+    let life = topic.base.config().life_of(topic.base.cluster.local());
+    let cluster::config::Life(_node, incarnation) = life;
+    incarnation
 }
 
 /// A loss that happens at this moment.
@@ -283,7 +301,7 @@ impl<'a> Inherited<'a> {
         topic.losses.inherited.lock().push(loss.clone());
         *topic.losses.succession.lock() = Some(Succession {
             cause,
-            successor: own_life(topic),
+            successor: own_incarnation(topic),
         });
         Inherited {
             record: &topic.losses,
@@ -317,6 +335,8 @@ pub(super) async fn find_paths(topic: Arc<DamageTopic>, loss: Loss) {
     }
 }
 
+/// The path of a lost file. `None` if the search fails, or if its inode now belongs to another
+/// file.
 async fn path_of(fs: &FileSystem, file: &LostFile) -> Option<Vec<u8>> {
     let ino = Ino(file.inode);
     // Another file may have got the number of a file whose creation was lost.
@@ -328,7 +348,9 @@ async fn path_of(fs: &FileSystem, file: &LostFile) -> Option<Vec<u8>> {
     fs.path_of(ino).await.ok()?
 }
 
-/// Finds the paths of a loss, for the record and for the events.
+/// Finds the paths of a loss's files, stores them in the record, and raises an event for each of
+/// the first `NAMED_MAX`. Each lookup may take `patience`. Once one has timed out, the others do
+/// not wait.
 pub(crate) async fn name_files(
     topic: &DamageTopic,
     fs: &FileSystem,
@@ -338,22 +360,20 @@ pub(crate) async fn name_files(
     let name = loss.fs.as_deref().unwrap_or_default();
     let mut paths = Vec::new();
     for file in &loss.files {
-        let path = tokio::time::timeout(patience, path_of(fs, file))
-            .await
-            .unwrap_or_else(|_| {
-                // The next lookup would block for the same reason.
-                patience = Duration::ZERO;
-                None
-            });
+        let lookup = tokio::time::timeout(patience, path_of(fs, file)).await;
+        if lookup.is_err() {
+            // The next lookup would block for the same reason.
+            patience = Duration::ZERO;
+        }
+        let path = lookup.ok().flatten();
+
         if paths.len() < NAMED_MAX {
             let shown = LostFile {
                 inode: fs.number_of(Ino(file.inode)),
                 ..file.clone()
             };
-            topic
-                .base
-                .events
-                .add(Kind::Lost, true, named(name, &shown, path.as_deref()));
+            let text = event_text(name, &shown, path.as_deref());
+            topic.base.events.add(Kind::Lost, true, text);
         }
         paths.push(path.as_deref().map(show_path));
     }
@@ -373,7 +393,8 @@ pub(crate) async fn name_files(
         .change(|record| record.name(loss.time_ms, paths));
 }
 
-fn named(name: &str, file: &LostFile, path: Option<&[u8]>) -> String {
+/// Describes the lost data or lock of one file, in the file system with this name.
+fn event_text(name: &str, file: &LostFile, path: Option<&[u8]>) -> String {
     let (place, note) = match path {
         Some(path) => (format!("{} (inode {})", show_path(path), file.inode), ""),
         None => (format!("inode {}", file.inode), " (path unknown)"),
@@ -395,15 +416,15 @@ mod tests {
             ..LostFile::default()
         };
         assert_eq!(
-            named("data", &file, Some(b"a/\xc3\xa4")),
+            event_text("data", &file, Some(b"a/\xc3\xa4")),
             "data: the newest data of /a/ä (inode 7) is lost"
         );
         assert_eq!(
-            named("data", &file, Some(b"a\nb\\\xff")),
+            event_text("data", &file, Some(b"a\nb\\\xff")),
             "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost"
         );
         assert_eq!(
-            named("data", &file, None),
+            event_text("data", &file, None),
             "data: the newest data of inode 7 is lost (path unknown)"
         );
     }
@@ -419,7 +440,7 @@ mod tests {
             ..LostFile::default()
         };
         assert_eq!(
-            named("data", &file, Some(b"lock")),
+            event_text("data", &file, Some(b"lock")),
             "data: the lock of process 9 (job) on /lock (inode 7) is lost"
         );
     }

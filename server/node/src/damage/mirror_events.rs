@@ -32,7 +32,7 @@ struct Repairs {
 }
 
 impl Burst {
-    /// Adds a report of damage. Returns any other report.
+    /// Counts the report of a repaired block. Any other report goes back to the caller.
     fn add(&mut self, report: MirrorEvent) -> Option<MirrorEvent> {
         match report {
             MirrorEvent::Repaired { block, disk, what } => {
@@ -52,8 +52,9 @@ impl Burst {
         self.repaired.is_empty()
     }
 
+    /// One event for each disk, which sums up its repaired blocks.
     fn repairs(&self) -> Vec<News> {
-        let say = |(disk, repairs): (&DiskId, &Repairs)| {
+        let describe = |(disk, repairs): (&DiskId, &Repairs)| {
             let Repairs {
                 count,
                 first: block,
@@ -70,7 +71,7 @@ impl Burst {
             };
             (Kind::Repair, true, text)
         };
-        self.repaired.iter().map(say).collect()
+        self.repaired.iter().map(describe).collect()
     }
 }
 
@@ -86,19 +87,7 @@ pub(crate) async fn follow(topic: Weak<DamageTopic>, mut reports: Receiver<Mirro
         };
         let Some(topic) = topic.upgrade() else { return };
         match next {
-            Ok(Ok(report)) => {
-                if let MirrorEvent::ScrubFinished { report } = &report
-                    && report.unrepaired == 0
-                {
-                    topic.recheck_own_copies();
-                }
-                let resync = resyncs.add(&report, &topic.base.config(), topic.base.cluster.now());
-                let other = burst.add(report);
-                let news = other.and_then(|report| tell(&report, &topic.base.config()));
-                if let Some((kind, bad, text)) = news.or(resync) {
-                    topic.base.events.add(kind, bad, text);
-                }
-            }
+            Ok(Ok(report)) => handle_report(&topic, report, &mut burst, &mut resyncs),
             Ok(Err(RecvError::Lagged(lost))) => {
                 let text = format!(
                     "{lost} reports of the mirror layer were dropped because they came too fast"
@@ -116,9 +105,33 @@ pub(crate) async fn follow(topic: Weak<DamageTopic>, mut reports: Receiver<Mirro
     }
 }
 
+/// Adds a report to the burst of repairs or to the resyncs, and raises the event that it calls for.
+/// A scrub without losses also causes a recheck of the lost blocks.
+fn handle_report(
+    topic: &DamageTopic,
+    report: MirrorEvent,
+    burst: &mut Burst,
+    resyncs: &mut Resyncs,
+) {
+    if let MirrorEvent::ScrubFinished { report } = &report
+        && report.unrepaired == 0
+    {
+        topic.recheck_own_copies();
+    }
+
+    let resync_news = resyncs.add(&report, &topic.base.config(), topic.base.cluster.now());
+    let other_report = burst.add(report);
+    let other_news = other_report.and_then(|report| news_of(&report, &topic.base.config()));
+    if let Some((kind, bad, text)) = other_news.or(resync_news) {
+        topic.base.events.add(kind, bad, text);
+    }
+}
+
+/// The time for collecting reports of repairs has ended.
 struct BurstIsOver;
 
-/// Collects reports of damage until the burst has ended, or another kind of report comes.
+/// Adds reports of repairs to the burst until its time is over. Any other report, or an error of
+/// the channel, ends that early and is returned.
 async fn collect(
     reports: &mut Receiver<MirrorEvent>,
     burst: &mut Burst,
@@ -135,8 +148,8 @@ async fn collect(
         .map_err(|_| BurstIsOver)
 }
 
-/// Makes an event from any report that is not about damage or a resync.
-fn tell(report: &MirrorEvent, config: &Config) -> Option<News> {
+/// The event for a report. `None` for repaired blocks and resyncs, whose reports are summed up.
+fn news_of(report: &MirrorEvent, config: &Config) -> Option<News> {
     match report {
         MirrorEvent::Repaired { .. }
         | MirrorEvent::ResyncStarted { .. }

@@ -58,12 +58,14 @@ impl DamageTopic {
         })
     }
 
+    /// Begins to turn the reports of the mirror layer into events.
     pub(crate) fn start(self: &Arc<Self>) {
         let reports = self.base.mirror.events();
         self.base
             .spawn(mirror_events::follow(Arc::downgrade(self), reports));
     }
 
+    /// Starts the tasks that repair reverted file systems and keep the list of lost blocks current.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.base.spawn(self.clone().repair_reverted());
         self.base.spawn(self.clone().narrow_lapses());
@@ -72,6 +74,7 @@ impl DamageTopic {
         self.base.spawn(self.clone().recheck_returned_copies());
     }
 
+    /// The damage and the losses that this node reports to the others and to `pulsar status`.
     pub(crate) fn facts(&self) -> DamageFacts {
         let unrecorded = self.base.mirror.lost_news().findings();
         let repair_errors = Vec::from_iter(self.repair_errors.lock().clone());

@@ -19,6 +19,7 @@ use cluster::config::{Command, Config, PoolCommand, SnapshotCommand};
 use cluster::{Epoch, FsId, Layer, VecMap};
 use failure::{Context, Failure, Outcome};
 use fs::upkeep::check::{Problem, Report, cause};
+use fs::upkeep::repair::Tried;
 use fs::{FileSystem, Ino};
 use reports::check::place_of;
 use reports::events::Kind;
@@ -40,10 +41,11 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of changed files that get an event.
 const NAMED_MAX: usize = 100;
 
-/// Whether a check may have left a pointer to a free block.
+/// Whether the damage that a check has found may include a pointer to a free block. Only lost tags
+/// and three harmless kinds of problems are known not to.
 fn may_dangle(found: &Report) -> bool {
-    // A repair moves the bounds and counters of leaves. Abandoned names and blocks can then look
-    // like those of a torn split, and a second attempt would bring them back.
+    // A repair moves the bounds and counters of a tree's leaves. Abandoned names and blocks can
+    // then look like the remains of an interrupted split, and a second attempt would revive them.
     let is_harmless = |problem: &Problem| {
         matches!(
             problem,
@@ -51,8 +53,15 @@ fn may_dangle(found: &Report) -> bool {
         )
     };
     let damage = found.issues.iter().filter(|issue| issue.is_damage());
-    let harmless = damage.filter(|issue| is_harmless(&issue.problem)).count();
-    harmless as u64 != found.damage - found.lost_tags
+    let harmless_count = damage.filter(|issue| is_harmless(&issue.problem)).count();
+    let count_without_lost_tags = found.damage - found.lost_tags;
+    count_without_lost_tags != harmless_count as u64
+}
+
+/// Whether a revert has closed mirrors of a file system to allocations, and no repair has opened
+/// them yet.
+fn needs_repair(config: &Config, fs: FsId) -> bool {
+    !config.suspects(fs).is_empty()
 }
 
 /// The pause after a repair has failed.
@@ -78,6 +87,7 @@ impl Pause {
 
 /// What the failed repairs of each file system leave for the next attempt.
 #[derive(Default)]
+/// The state that the failed repairs of each file system leave for the next attempt.
 struct FailedRepairs {
     pauses: VecMap<FsId, Pause>,
     /// The inodes that they have added to the losses.
@@ -92,41 +102,53 @@ enum Attempt {
 }
 
 impl DamageTopic {
-    /// Repairs reverted file systems until the node stops.
+    /// Repairs reverted file systems until the node stops. Only the running node with the lowest id
+    /// does this.
     pub(super) async fn repair_reverted(self: Arc<Self>) {
         let mut failed = FailedRepairs::default();
-        let mut lives = Lives::new();
-        let mut recorded = Epoch(0);
+        let mut last_members = Lives::new();
+        let mut recorded_until = Epoch(0);
 
         loop {
             sleep(POLL_INTERVAL).await;
             let view = self.base.cluster.view().borrow().clone();
             let config = &view.config;
-            let needs_repair = |fs: &FsId| !config.suspects(*fs).is_empty();
 
             // After a node has come or gone, each repair begins with a first attempt again.
-            let earlier_lives = std::mem::replace(&mut lives, lives_of(config));
-            failed
-                .pauses
-                .retain(|fs, _| earlier_lives == lives && needs_repair(fs));
-            failed.listed.retain(|fs, _| failed.pauses.contains_key(fs));
-            self.repair_errors
-                .lock()
-                .retain(|fs, _| failed.pauses.contains_key(fs));
+            let members = lives_of(config);
+            if members != last_members {
+                failed.pauses.clear();
+                last_members = members;
+            }
+            self.forget_ended_failures(config, &mut failed);
 
-            let is_first = config.up().first() == Some(&view.me);
-            if !view.member || view.recovered != Layer::Fs || !is_first {
+            let has_lowest_id = config.up().first() == Some(&view.me);
+            if !view.member || view.recovered != Layer::Fs || !has_lowest_id {
                 continue;
             }
-            self.record_rollbacks(config, recorded);
-            recorded = config.epoch;
+            self.record_rollbacks(config, recorded_until);
+            recorded_until = config.epoch;
+            self.repair_due(config, &mut failed).await;
+        }
+    }
 
-            for (id, info) in &config.filesystems {
-                let is_paused = failed.pauses.get(id).is_some_and(Pause::lasts);
-                if needs_repair(id) && awaited(config, *id).is_empty() && !is_paused {
-                    self.repair_or_pause(config, *id, &info.name, &mut failed)
-                        .await;
-                }
+    /// Forgets the failures of each file system that needs no repair any more, or whose next
+    /// attempt counts as a first one.
+    fn forget_ended_failures(&self, config: &Config, failed: &mut FailedRepairs) {
+        failed.pauses.retain(|fs, _| needs_repair(config, *fs));
+        failed.listed.retain(|fs, _| failed.pauses.contains_key(fs));
+        self.repair_errors
+            .lock()
+            .retain(|fs, _| failed.pauses.contains_key(fs));
+    }
+
+    /// Makes one attempt for each file system that needs a repair. It skips those that pause after
+    /// a failure, or wait for a copy that may still be good.
+    async fn repair_due(self: &Arc<Self>, config: &Config, failed: &mut FailedRepairs) {
+        for (id, info) in &config.filesystems {
+            let is_paused = failed.pauses.get(id).is_some_and(Pause::lasts);
+            if needs_repair(config, *id) && awaited(config, *id).is_empty() && !is_paused {
+                self.repair_or_pause(config, *id, &info.name, failed).await;
             }
         }
     }
@@ -165,20 +187,23 @@ impl DamageTopic {
         self.base.events.add(Kind::Task, true, text);
     }
 
-    /// Gives each file system a loss that a rollback has reverted after this epoch. No command has
-    /// done that, and the repair may have to wait for long.
+    /// Records a loss for each file system that a rollback has reverted since the epoch `after`. No
+    /// command has caused that revert, and the repair may have to wait long, so the administrator
+    /// must hear of it now.
     fn record_rollbacks(&self, config: &Config, after: Epoch) {
         let reverts = &config.safeguards.unacknowledged;
         let is_new = |mirror| reverts.get(mirror).is_some_and(|epoch| *epoch > after);
         for (id, fs) in &config.filesystems {
-            let awaits_repair = config.is_rolled_back(*id) && !config.suspects(*id).is_empty();
+            let awaits_repair = config.is_rolled_back(*id) && needs_repair(config, *id);
             if awaits_repair && fs.mirrors.iter().any(is_new) {
                 self.add_loss(loss_now(self, Cause::RolledBack, &fs.name, &[]));
             }
         }
     }
 
-    /// `listed` has the inodes that earlier attempts have added to the losses.
+    /// Checks and repairs a reverted file system, and opens its mirrors to allocations again. A
+    /// first attempt fails if it may have left a pointer to a free block. `listed` has the inodes
+    /// that earlier attempts have added to the losses, and gets the new ones.
     async fn repair_once(
         self: &Arc<Self>,
         config: &Config,
@@ -191,7 +216,7 @@ impl DamageTopic {
         let (_, fs) = self.mounts.filesystem_until_revert(name).await?;
         let fs = fs.for_purpose(sld::Purpose::Repair);
         let _lock = lock_collector(&fs, id, name).await?;
-        if self.base.config().suspects(id).is_empty() {
+        if !needs_repair(&self.base.config(), id) {
             return Ok(());
         }
 
@@ -207,7 +232,7 @@ impl DamageTopic {
             .context(what)?;
 
         // A node that has come or gone may have undone steps of the repair.
-        let is_whole = || {
+        let is_undisturbed = || {
             let now = self.base.config();
             lives_of(&now) == lives_of(config) && awaited(&now, id).is_empty()
         };
@@ -217,29 +242,25 @@ impl DamageTopic {
         // An administrator who has acknowledged the revert already has not seen these files.
         let mut announce = |inodes: BTreeSet<Ino>| {
             let new = Vec::from_iter(inodes.into_iter().filter(|ino| listed.insert(*ino)));
-            if !new.is_empty()
-                && let Some(loss) = self.add_loss(loss_now(self, cause_of(config, id), name, &new))
-            {
+            if new.is_empty() {
+                return;
+            }
+            let loss = loss_now(self, cause_of(config, id), name, &new);
+            if let Some(loss) = self.add_loss(loss) {
                 self.base.spawn(find_paths(self.clone(), loss));
             }
         };
         let (tried, found) = fs
-            .repair_except(spared, found, &is_whole, &mut announce, &mut |_, _, _| {})
+            .repair_except(
+                spared,
+                found,
+                &is_undisturbed,
+                &mut announce,
+                &mut |_, _, _| {},
+            )
             .await
             .context(what)?;
-        for (number, (ino, change, result)) in tried.iter().enumerate() {
-            let outcome = result.as_ref().map_or_else(
-                |error| format!("failed ({})", cause(error)),
-                |()| "done".into(),
-            );
-            let text = format!("{name}: {}: {outcome}: {change}", place_of(&fs, *ino).await);
-            if number < NAMED_MAX {
-                self.base.events.add(Kind::Lost, true, text)
-            } else {
-                tracing::warn!("{text}")
-            }
-        }
-
+        self.report_changes(name, &fs, &tried).await;
         announce(tried.iter().map(|(ino, ..)| *ino).collect());
 
         if may_dangle(&found) {
@@ -262,13 +283,32 @@ impl DamageTopic {
         Ok(())
     }
 
-    /// Reports and returns the inodes whose older versions only an administrator may give up.
+    /// Raises an event for each of the first `NAMED_MAX` changes that a repair has tried, and logs
+    /// the others.
+    async fn report_changes(&self, name: &str, fs: &FileSystem, tried: &[Tried]) {
+        for (number, (ino, change, result)) in tried.iter().enumerate() {
+            let outcome = result.as_ref().map_or_else(
+                |error| format!("failed ({})", cause(error)),
+                |()| "done".into(),
+            );
+            let text = format!("{name}: {}: {outcome}: {change}", place_of(fs, *ino).await);
+            if number < NAMED_MAX {
+                self.base.events.add(Kind::Lost, true, text)
+            } else {
+                tracing::warn!("{text}")
+            }
+        }
+    }
+
+    /// Returns the inodes that the automatic repair must leave alone, and raises an event if there
+    /// are any. Their lost metadata has older versions, which only an administrator may give up.
     async fn spare_older_metadata(
         &self,
         id: FsId,
         name: &str,
         fs: &FileSystem,
     ) -> Outcome<BTreeSet<Ino>> {
+        // No client follows the progress.
         let (unheard, _) = tokio::sync::mpsc::channel(1);
         let report = self.hurt_files(id, name, fs, &unheard).await?;
         if report.is_uncertain {
@@ -282,8 +322,8 @@ impl DamageTopic {
         Ok(report.hurt.with_older_metadata)
     }
 
-    /// Calls for a count. Switches the quotas off if the file system has gone back to a time
-    /// without them.
+    /// Asks for a new count of the space that the quotas use, because a revert may have changed it.
+    /// Switches the quotas off instead if the file system has gone back to a time without them.
     async fn repair_quotas(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
         let what = || "cannot read the quotas".to_owned();
         let vanished = fs.vanished_quota_file().await.context(what)?;
@@ -307,21 +347,21 @@ impl DamageTopic {
         Ok(())
     }
 
-    /// Opens the suspect mirrors of a file system, after a repair that began in this epoch.
+    /// Lets programs allocate again in the mirrors that a revert has closed, after a repair that
+    /// began in the epoch `began`. It first sees to the quotas.
     pub(super) async fn confirm_repair(
         &self,
         id: FsId,
         fs: &FileSystem,
         began: Epoch,
     ) -> Outcome<()> {
-        if self.base.config().suspects(id).is_empty() {
+        if !needs_repair(&self.base.config(), id) {
             return Ok(());
         }
         self.repair_quotas(id, fs).await?;
-        self.base
-            .propose(Command::Pool(PoolCommand::Repaired(id, began)))
-            .await
-            .map(drop)
+        let command = Command::Pool(PoolCommand::Repaired(id, began));
+        self.base.propose(command).await?;
+        Ok(())
     }
 }
 

@@ -62,30 +62,33 @@ impl Written {
 
     /// Returns once the daemon has been unable to flush for so long that it should give up.
     pub async fn is_stuck(&self) {
-        let is_stuck = || {
-            let mut changed = self
-                .filesystems
-                .iter()
-                .filter(|open| open.is_dirty())
-                .peekable();
-            if changed.peek().is_some() {
-                return changed.all(|open| open.disk.is_stuck_for() >= STUCK_WITH_CHANGES);
-            }
-            self.cluster.waited_since(self.cluster.lease_until()) >= STUCK
-        };
-        while !is_stuck() {
+        while !self.should_give_up() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Records the data that is not durable, and never will be. Returns whether there is any.
+    /// Whether all file systems with unwritten changes are stuck. If none has any, the time since
+    /// the end of this node's lease decides.
+    fn should_give_up(&self) -> bool {
+        let dirty = self.filesystems.iter().filter(|open| open.is_dirty());
+        let mut dirty = dirty.peekable();
+        if dirty.peek().is_some() {
+            return dirty.all(|open| open.disk.is_stuck_for() >= STUCK_WITH_CHANGES);
+        }
+        self.cluster.waited_since(self.cluster.lease_until()) >= STUCK
+    }
+
+    /// Records the files with unwritten changes as lost, because the daemon is about to exit.
+    /// Returns whether there are any.
     pub async fn tell_lost(&self, topic: &DamageTopic) -> bool {
         let mut losses = Vec::new();
         for open in &self.filesystems {
             let files = open.dirty_files();
-            if !files.is_empty()
-                && let Some(loss) = topic.add_loss(loss_now(topic, Cause::Stop, &open.name, &files))
-            {
+            if files.is_empty() {
+                continue;
+            }
+            let loss = loss_now(topic, Cause::Stop, &open.name, &files);
+            if let Some(loss) = topic.add_loss(loss) {
                 losses.push((&open.fs, loss));
             }
         }
@@ -100,7 +103,9 @@ impl Written {
 }
 
 impl DamageTopic {
-    /// Like `writes_stand_still`, but gives slow disks more time for changes that would be lost.
+    /// Returns once no disk has made a write of this node durable for `time`. While slow disks may
+    /// still take changes that a stop would lose, it allows them up to `SLOW_GROUP_TIME` without
+    /// progress.
     pub async fn changes_stand_still(&self, changes: &Written, time: Duration) {
         let is_worth_waiting = || {
             changes.is_dirty()
@@ -120,7 +125,8 @@ impl DamageTopic {
         }
     }
 
-    /// The data that programs have written on this node.
+    /// Collects the open file systems of this node, so that a stop can follow their unwritten
+    /// changes.
     pub fn written(&self) -> Written {
         let config = self.base.config();
         let mut filesystems = Vec::new();

@@ -32,6 +32,7 @@ fn read_meters() -> Vec<Reading> {
 }
 
 impl HealthTopic {
+    /// The work of this node's programs since its daemon started.
     pub(crate) fn own_load(&self) -> LoadCounters {
         LoadCounters {
             uptime_ms: u64::try_from(self.base.uptime().as_millis()).unwrap_or(u64::MAX),
@@ -64,27 +65,29 @@ impl HealthTopic {
     /// Counts this node's work since its daemon started, and the waits of nodes for each other.
     pub async fn work(&self) -> Work {
         let config = self.base.config();
-        let mut waits: BTreeMap<(u32, u32), u64> = BTreeMap::new();
         let nodes: Vec<NodeId> = config.up().into_iter().collect();
         let facts = self
             .base
             .ask_within::<NodeFacts>(&nodes, (), PEERS_TIME_MAX)
             .await;
-        let asked: Vec<u32> = facts.keys().map(|node| node.0).collect();
+        let asked: Vec<NodeId> = facts.keys().copied().collect();
+
+        // Each node counts the waits for the tokens that it manages.
+        let mut waits: BTreeMap<(NodeId, NodeId), u64> = BTreeMap::new();
         for (waiter, holder, times) in facts.into_values().flat_map(|known| known.health.waits) {
-            *waits.entry((waiter, holder)).or_default() += times;
+            *waits.entry((NodeId(waiter), NodeId(holder))).or_default() += times;
         }
 
-        let name = |node: u32| status::node_name(&config, NodeId(node));
-        let waits = waits.into_iter().map(|((node, held), times)| Waits {
-            node: name(node),
-            held_by: name(held),
+        let name = |node: NodeId| status::node_name(&config, node);
+        let waits = waits.into_iter().map(|((waiter, holder), times)| Waits {
+            node: name(waiter),
+            held_by: name(holder),
             times,
         });
 
         Work {
             schema_version: SCHEMA_VERSION,
-            node: name(self.base.cluster.local().0),
+            node: name(self.base.cluster.local()),
             uptime_ms: u64::try_from(self.base.uptime().as_millis()).unwrap_or(u64::MAX),
             meters: read_meters(),
             waits: waits.collect(),

@@ -11,7 +11,7 @@ pub(crate) use stalls::ASK_EVERY;
 use crate::base::NodeBase;
 use crate::health::saves::Saves;
 use crate::health::stalls::Stalls;
-use cluster::{View, watch};
+use cluster::{NodeId, View, watch};
 use mirror::MirrorStatus;
 use parking_lot::Mutex;
 use reports::downtimes::{self, Downtime};
@@ -68,12 +68,14 @@ impl HealthTopic {
         })
     }
 
+    /// Starts the tasks that follow the view and look for stalled work.
     pub(crate) fn start(self: &Arc<Self>) {
         let views = self.base.cluster.view();
         self.base.spawn(follow_view(views, Arc::downgrade(self)));
         self.base.spawn(stalls::sample(Arc::downgrade(self)));
     }
 
+    /// The facts about this node's health that it reports to the others and to `pulsar status`.
     pub(crate) fn facts(&self, mirror: &MirrorStatus) -> HealthFacts {
         let mut no_space = Vec::new();
         for disk in &mirror.disks {
@@ -88,7 +90,7 @@ impl HealthTopic {
         let own_notes = self.own_notes.lock().values().flatten().cloned().collect();
         let downtimes = self.downtimes.lock().clone();
         let waits = self.base.sld.waits().into_iter();
-        let waits = waits.map(|(waiter, holder, times)| (waiter.0, holder.0, times));
+        let waits = waits.map(|(NodeId(waiter), NodeId(holder), times)| (waiter, holder, times));
         HealthFacts {
             no_space,
             save_failure: self.save_failure(),
@@ -99,7 +101,8 @@ impl HealthTopic {
         }
     }
 
-    /// Replaces this daemon's notes with one code. The status of each node shows them.
+    /// Replaces those of this daemon's notes about itself that have this code. An empty list
+    /// withdraws them. The status of each node shows them.
     pub fn set_own_notes(&self, code: status::ProblemCode, notes: Vec<status::Problem>) {
         self.own_notes.lock().insert(code, notes);
     }

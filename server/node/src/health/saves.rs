@@ -36,7 +36,7 @@ const ABSENT_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long a node waits for the result of another node's trial.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(22);
 
-/// What a node saves in its state directory.
+/// A kind of write to the state directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Save {
     /// The configuration of the cluster, and this node's votes.
@@ -52,6 +52,7 @@ pub enum Save {
 }
 
 impl Save {
+    /// The words for this save in the message about its failure.
     fn subject(self) -> String {
         let file = match self {
             Save::Store => "raft.redb",
@@ -99,12 +100,13 @@ impl HealthTopic {
         self.saves.failures.lock().values().next().cloned()
     }
 
-    /// Why the store cannot write, if it cannot.
+    /// Why this node cannot write the configuration and its votes, if it cannot.
     pub fn store_failure(&self) -> Option<String> {
         self.saves.failures.lock().get(&Save::Store).cloned()
     }
 
-    /// Why nodes that are down cannot save. A node that has stepped back still answers questions.
+    /// Asks the nodes that count as down but are within reach why they cannot save their state. A
+    /// node that has left the cluster for that reason still answers questions.
     pub(crate) async fn save_failures_of_absent(&self, limit: Duration) -> VecMap<NodeId, String> {
         let reached = self.base.cluster.findings().reach.reached;
         let mut absent = Vec::from_iter(&reached - &self.base.config().up());
@@ -118,7 +120,12 @@ impl HealthTopic {
     /// Makes a trial write, and records its result. This hangs if the system disk does.
     pub async fn try_saving(&self) {
         let mut trial = self.base.host.try_write();
-        while !self.await_trial(&mut trial).await {}
+        loop {
+            let has_ended = self.await_trial(&mut trial).await;
+            if has_ended {
+                return;
+            }
+        }
     }
 
     /// Waits for a trial, and records its result or that it hangs. Returns whether it has ended.
@@ -135,6 +142,8 @@ impl HealthTopic {
         true
     }
 
+    /// Counts the slow trial writes in a row, and raises or withdraws the note about a slow system
+    /// disk.
     fn note_trial_time(&self, time: Duration) {
         let mut slow_trials = self.saves.slow_trials.lock();
         *slow_trials = if time < TRIAL_SLOW {
@@ -157,8 +166,9 @@ impl HealthTopic {
         }
     }
 
-    /// Lets the nodes make trial writes. Before a stop, this describes the voters without which the
-    /// remaining ones have no majority.
+    /// Lets nodes make trial writes: all for a full check, and the other voters before a stop. Only
+    /// a stop gets problems back. They name the voters that cannot save, if the remaining ones have
+    /// no majority without them.
     pub(crate) async fn probe_saves(self: &Arc<Self>, scope: &ProbeScope) -> Vec<Problem> {
         let config = self.base.config();
         let me = self.base.cluster.local();
@@ -187,14 +197,19 @@ impl HealthTopic {
         saves::doubts_about_stop(&config, me, &failures)
     }
 
-    /// A node that gives no answer may be stopping too, which says nothing about its system disk.
+    /// Lets a node make a trial write, and returns the node with the reason if it cannot save. No
+    /// answer counts as no failure: the node may be stopping too, which says nothing about its
+    /// system disk.
     async fn save_failure_on(self: Arc<Self>, node: NodeId) -> Option<(NodeId, String)> {
         let trial = async {
+            // A probe without disks asks for a trial write.
+            let no_disks = Vec::new();
             let mut replies = self
                 .base
-                .ask_within::<ProbeReply>(&[node], Vec::new(), REPLY_TIME_MAX)
+                .ask_within::<ProbeReply>(&[node], no_disks, REPLY_TIME_MAX)
                 .await;
-            Some((node, replies.remove(&node)?.save_failure?))
+            let reply = replies.remove(&node)?;
+            Some((node, reply.save_failure?))
         };
         tokio::select! {
             biased;
@@ -203,7 +218,8 @@ impl HealthTopic {
         }
     }
 
-    /// Records the error that the store gets while it repeats a write, or the end of that.
+    /// Records why a write of Raft's store keeps failing, or `None` once it has succeeded. A lack
+    /// of space gets an event of its own when it begins, changes or ends.
     pub fn note_store_failure(&self, failure: Option<WriteFailure>) {
         let full = failure.as_ref().filter(|failure| failure.lacks_space);
         let lack = full.map(|failure| failure.why.clone());

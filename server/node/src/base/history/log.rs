@@ -52,6 +52,7 @@ pub(crate) struct HistoryNews {
 pub struct HistoryLog {
     /// By position and id.
     entries: BTreeMap<(u64, u64), LoggedEntry>,
+    /// The entries that this node has added or changed since its last offer.
     unoffered: Vec<LoggedEntry>,
     changes: u64,
     /// Why this node cannot read the records of its newest commands.
@@ -59,6 +60,7 @@ pub struct HistoryLog {
 }
 
 impl LoggedEntry {
+    /// The outcome of a command. `None` for an entry about a problem.
     fn outcome(&self) -> Option<CommandOutcome> {
         match self.entry.what {
             Happening::Command { outcome, .. } => Some(outcome),
@@ -70,10 +72,11 @@ impl LoggedEntry {
         self.position / PAGE_POSITIONS
     }
 
-    /// The id is random, so a sum of these is a good digest.
+    /// This entry's part of the digest of its page. The id is random, so a sum of ids is a good
+    /// digest. The rotation lets it change with the outcome of a command.
     fn digest(&self) -> u64 {
-        self.id
-            .rotate_left(self.outcome().map_or(0, |outcome| outcome as u32))
+        let rotation = self.outcome().map_or(0, |outcome| outcome as u32);
+        self.id.rotate_left(rotation)
     }
 }
 
@@ -81,10 +84,7 @@ impl HistoryLog {
     /// Adds an entry of this node. If the log has this id already, only the outcome changes.
     pub fn record(&mut self, id: u64, mut entry: HistoryEntry) {
         if entry.text.len() > TEXT_BYTES_MAX {
-            let mut end = TEXT_BYTES_MAX;
-            while !entry.text.is_char_boundary(end) {
-                end -= 1;
-            }
+            let end = entry.text.floor_char_boundary(TEXT_BYTES_MAX);
             entry.text.replace_range(end.., "…");
         }
 
@@ -100,12 +100,14 @@ impl HistoryLog {
             id,
             entry,
         };
-        if self.insert(logged.clone()) && self.unoffered.len() < MESSAGE_ENTRIES {
+        let has_changed = self.insert(logged.clone());
+        if has_changed && self.unoffered.len() < MESSAGE_ENTRIES {
             self.unoffered.push(logged);
         }
     }
 
-    /// Notes that nobody will tell the end of a node's commands, except those with these ids.
+    /// Gives a node's running commands the outcome `Unknown`, because nobody will report their end.
+    /// It spares those whose ids are in `still_running`.
     pub fn give_up_on_commands(&mut self, node: &str, still_running: &[u64]) {
         let is_lost = |logged: &&LoggedEntry| {
             logged.outcome() == Some(CommandOutcome::Running)
@@ -127,7 +129,8 @@ impl HistoryLog {
         }
     }
 
-    /// Returns whether the log has changed.
+    /// Adds an entry, or replaces a known one whose outcome says less. A full log drops its lowest
+    /// position, which may be the new entry. Returns whether the log has changed.
     fn insert(&mut self, logged: LoggedEntry) -> bool {
         let key = (logged.position, logged.id);
         let known = self.entries.get(&key);
@@ -149,7 +152,7 @@ impl HistoryLog {
         self.changes
     }
 
-    /// The time of the entry that was recorded last, or 0.
+    /// The time of the entry that was recorded last, or 0 if the log is empty.
     pub fn newest_time_ms(&self) -> u64 {
         let newest = self.entries.values().next_back();
         newest.map_or(0, |logged| logged.entry.time_ms)
@@ -160,6 +163,7 @@ impl HistoryLog {
         self.entries.values().cloned().collect()
     }
 
+    /// The digest of each page, by its number.
     fn digests(&self) -> BTreeMap<u64, u64> {
         let mut digests = BTreeMap::<u64, u64>::new();
         for logged in self.entries.values() {
@@ -169,7 +173,8 @@ impl HistoryLog {
         digests
     }
 
-    /// Begins an exchange. A node that misses the offer gets its entries by its own next question.
+    /// Takes this node's new entries and its digests, with which it begins an exchange. A node that
+    /// misses the offer gets these entries when it begins an exchange itself.
     pub(crate) fn offer(&mut self) -> HistoryOffer {
         HistoryOffer {
             entries: std::mem::take(&mut self.unoffered),
@@ -185,9 +190,7 @@ impl HistoryLog {
         let mut entries = Vec::new();
         for (page, digest) in self.digests().into_iter().rev() {
             if theirs.get(&page) != Some(&digest) && entries.len() < MESSAGE_ENTRIES {
-                let from_page = self.entries.range((page * PAGE_POSITIONS, 0)..);
-                let later = from_page.map(|(_, logged)| logged);
-                entries.extend(later.take_while(|logged| logged.page() == page).cloned());
+                entries.extend(self.entries_on(page).cloned());
             }
         }
         HistoryNews {
@@ -196,23 +199,34 @@ impl HistoryLog {
         }
     }
 
+    fn entries_on(&self, page: u64) -> impl Iterator<Item = &LoggedEntry> {
+        let first_position = page * PAGE_POSITIONS;
+        let from_page = self.entries.range((first_position, u64::MIN)..);
+        let later = from_page.map(|(_, logged)| logged);
+        later.take_while(move |logged| logged.page() == page)
+    }
+
     /// The entries in the order of their times. Several nodes report the same problem, and only the
     /// first of them counts.
     pub fn timeline(&self, now_s: u64) -> Vec<&HistoryEntry> {
         let mut timeline = Vec::from_iter(self.entries.values().map(|logged| &logged.entry));
-        // An entry from the future has happened already, and must not hide the newest ones.
+        // An entry that a wrong clock has dated in the future sorts first, so that it does not hide
+        // the newest ones.
         timeline.sort_by_key(|entry| {
             let is_past = !reports::rules::date::is_in_future(entry.time_ms / 1000, now_s);
             (is_past, entry.time_ms)
         });
 
-        let mut is_lasting = BTreeMap::new();
-        timeline.retain(|entry| match &entry.what {
-            Happening::Command { .. } => true,
-            Happening::ProblemBegan(problem) => is_lasting.insert(problem.id(), true) != Some(true),
-            Happening::ProblemEnded(problem) => {
-                is_lasting.insert(problem.id(), false) != Some(false)
-            }
+        // An entry about a problem stays only if it changes whether that problem lasts.
+        let mut lasts_by_problem = BTreeMap::new();
+        timeline.retain(|entry| {
+            let (problem, lasts) = match &entry.what {
+                Happening::Command { .. } => return true,
+                Happening::ProblemBegan(problem) => (problem, true),
+                Happening::ProblemEnded(problem) => (problem, false),
+            };
+            let lasted_before = lasts_by_problem.insert(problem.id(), lasts);
+            lasted_before != Some(lasts)
         });
         timeline
     }
@@ -230,9 +244,10 @@ impl HistoryLog {
         lasting
     }
 
-    /// The problems in the order of their beginnings.
+    /// The beginning and the end of each problem, in the order of the beginnings.
     pub fn problem_spans(&self, now_s: u64) -> Vec<ProblemSpan> {
         let mut spans = Vec::new();
+        // The index in `spans` of each problem that has no end yet.
         let mut lasting = BTreeMap::new();
         for entry in self.timeline(now_s) {
             let time_s = entry.time_ms / 1000;

@@ -66,6 +66,7 @@ impl<'a> RepairedFiles<'a> {
         self.topic.share_losses().await;
     }
 
+    /// Raises an event for each of the first `EVENTS_MAX` lines, and logs the others.
     fn add_events(&self, lines: Vec<String>) {
         for (number, line) in lines.into_iter().enumerate() {
             if number < EVENTS_MAX {
@@ -76,9 +77,12 @@ impl<'a> RepairedFiles<'a> {
         }
     }
 
+    /// Enters these files into the record of losses, and tries to save it. A path is `None` if it
+    /// is unknown.
     async fn record(&mut self, paths: BTreeMap<Ino, Option<String>>) {
         let config = self.topic.base.config();
-        // Window rc.4: it would call a record with this cause unreadable. Events name the files.
+        // Window rc.4: that release could not read a record with this cause. While it may run, only
+        // the events name the files.
         if paths.is_empty() || config.level < Level::GUARDS {
             return;
         }
@@ -99,6 +103,8 @@ impl<'a> RepairedFiles<'a> {
 }
 
 impl Announcer for RepairedFiles<'_> {
+    /// Raises an event for each planned change, and enters the files that it affects into the
+    /// record of losses.
     fn announce<'a>(&'a mut self, plan: &'a [(Ino, Change)]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut lines = Vec::new();
@@ -108,22 +114,33 @@ impl Announcer for RepairedFiles<'_> {
                 lines.push(format!("{}: {place}: will {change}", self.name));
 
                 let path = self.fs.likely_path_of(*ino).await;
-                match change {
-                    // These change no file, and lost limits are a problem of their own.
-                    Change::Superblock | Change::Counter(_) | Change::QuotaFile => {}
-                    Change::Child(child) | Change::Remove(child) => {
-                        let path = path.map(|dir| path_in(&dir, &child.entry.name));
-                        paths.insert(child.entry.ino, path);
-                    }
-                    _ => {
-                        paths.insert(*ino, path.as_deref().map(show_path));
-                    }
+                if let Some((file, path)) = affected_file(*ino, path, change) {
+                    paths.insert(file, path);
                 }
             }
 
             self.add_events(lines);
             self.record(paths).await;
         })
+    }
+}
+
+/// The file that suffers from a change to the inode `ino` at `path`, with its printable path if
+/// that is known. `None` if the change affects no file.
+fn affected_file(
+    ino: Ino,
+    path: Option<Vec<u8>>,
+    change: &Change,
+) -> Option<(Ino, Option<String>)> {
+    match change {
+        // Lost quota limits are reported as a problem of their own.
+        Change::Superblock | Change::Counter(_) | Change::QuotaFile => None,
+        // These change an entry of a directory, and so affect the file that the entry names.
+        Change::Child(child) | Change::Remove(child) => {
+            let child_path = path.map(|dir| path_in(&dir, &child.entry.name));
+            Some((child.entry.ino, child_path))
+        }
+        _ => Some((ino, path.as_deref().map(show_path))),
     }
 }
 

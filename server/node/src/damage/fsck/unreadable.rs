@@ -32,7 +32,8 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) type MirrorsAway = BTreeSet<MirrorId>;
 
-/// The mirrors of a file system whose reads wait.
+/// The mirrors of a file system whose reads must wait, because they have no current copy, or one
+/// that is out of service.
 fn mirrors_away(config: &Config, name: &str) -> MirrorsAway {
     let mut away = MirrorsAway::new();
     let Some((_, info)) = config.fs_named(name) else {
@@ -61,21 +62,22 @@ fn time_to_return(config: &Config, away: &MirrorsAway) -> Duration {
 }
 
 impl DamageTopic {
-    /// Runs work that changes nothing. Abandons it if further mirrors than the `known` ones stay
-    /// away, and returns those.
+    /// Runs work that changes nothing. If mirrors other than the `known` ones stay out of reach, it
+    /// abandons the work, and returns those mirrors as the error.
     pub(super) async fn while_in_reach<T>(
         &self,
         name: &str,
         known: &MirrorsAway,
         work: impl Future<Output = T>,
     ) -> Result<T, MirrorsAway> {
-        let further = || &mirrors_away(&self.base.config(), name) - known;
+        let newly_away = || &mirrors_away(&self.base.config(), name) - known;
         let outage = async {
             loop {
-                let before = further();
+                let before = newly_away();
                 sleep(time_to_return(&self.base.config(), &before)).await;
-                let now = further();
-                if !now.is_disjoint(&before) {
+                let now = newly_away();
+                let has_stayed_away = !now.is_disjoint(&before);
+                if has_stayed_away {
                     return now;
                 }
             }
@@ -111,7 +113,8 @@ impl DamageTopic {
         }
     }
 
-    /// Names the files that need mirrors which are away. Begins again if further ones go.
+    /// Makes the incomplete check that is possible while mirrors are away: it names the files that
+    /// need them. It begins again if further mirrors go away.
     pub(super) async fn check_partly(
         &self,
         name: &str,
@@ -127,16 +130,16 @@ impl DamageTopic {
             }
         };
 
-        let mut done = 0;
-        let mut total = 0;
+        let mut reachable_blocks = 0;
+        let mut total_blocks = 0;
         let config = self.base.config();
         for (mirror, info) in config.mirrors.iter().filter(|(_, info)| info.fs == id) {
-            total += u64::from(info.blocks);
+            total_blocks += u64::from(info.blocks);
             if !away.contains(mirror) {
-                done += u64::from(info.blocks);
+                reachable_blocks += u64::from(info.blocks);
             }
         }
-        Ok(hurt.incomplete(done, total))
+        Ok(hurt.incomplete(reachable_blocks, total_blocks))
     }
 
     /// Finds the files with lost blocks, in a file system that is within reach.
@@ -165,6 +168,8 @@ impl DamageTopic {
         Ok(report)
     }
 
+    /// Reads the lost blocks of a file system again. Then finds the files that need one of those
+    /// that are still unreadable, or a mirror that is `away`.
     async fn search_hurt(
         &self,
         id: FsId,

@@ -33,11 +33,15 @@ impl DamageTopic {
         files
     }
 
+    /// The printable path of a damaged file. `None` if the block of its inode is known to be lost,
+    /// or if the search finds no path.
     async fn path_of_damaged(&self, file: &DamagedFile) -> Option<String> {
         let block = self.base.config().block_of_inode(file.inode?);
-        let own_block = BlockSpan::new(block, 1);
+        let inode_block = BlockSpan::new(block, 1);
         let lost = self.known_lost_blocks();
-        if lost.overlapping(own_block).any(|run| !run.is_coarse) {
+        // A coarse run proves nothing, because only some of its blocks are lost.
+        let is_inode_lost = lost.overlapping(inode_block).any(|run| !run.is_coarse);
+        if is_inode_lost {
             return None;
         }
 
@@ -46,7 +50,8 @@ impl DamageTopic {
         Some(show_path(&path))
     }
 
-    /// Raises one event for each file.
+    /// Raises an event for each file with these lost blocks. One further event counts the files
+    /// beyond `ANNOUNCED_MAX`.
     pub(super) async fn announce_lost_blocks(self: Arc<Self>, runs: Vec<LostRun>) {
         let files = self.damaged_files(&runs).await;
         for file in files.iter().take(ANNOUNCED_MAX) {

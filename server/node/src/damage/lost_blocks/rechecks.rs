@@ -4,6 +4,9 @@
 //! only for a reason: it is new, it was written or freed, a copy on this node has become current
 //! or has passed a scrub, or an administrator checks the file system.
 //!
+//! An entry of the list is a *run* of blocks. In a *coarse* run only some blocks are lost, and only
+//! the first one is known to be.
+//!
 //! Invariant: a block stays listed unless a read has succeeded, or the block no longer exists.
 
 use crate::base::{Answers, tell};
@@ -19,7 +22,8 @@ use tokio::time::{sleep, timeout};
 
 /// The number of blocks that one step reads.
 const STEP_BLOCKS: u32 = 256;
-/// The maximum number of blocks that a check gets: 4 GiB. It gets the next ones once these heal.
+/// The maximum number of lost blocks that one check of a file system learns of: 4 GiB. A later
+/// check gets the next ones once these have healed.
 const CHECKED_MAX: usize = 1 << 20;
 /// The maximum number of changes in one command.
 const CHANGES_MAX: usize = 4096;
@@ -32,38 +36,47 @@ const RETRY_FACTOR: u32 = 20;
 #[derive(Default)]
 struct Recheck {
     changes: Vec<LostBlockChange>,
-    /// The first of the blocks that are not known to be intact.
+    /// The blocks that are not known to be intact, up to `CHECKED_MAX` of them.
     remaining: Vec<(BlockNo, BlockHealth)>,
     /// The blocks with a copy that was out of reach.
     unknown: LostBlocks,
 }
 
 impl Recheck {
-    /// Takes the result for the next block of a run.
+    /// Notes the result of reading the next block of a run, and the change of the list that follows
+    /// from it.
     fn add(&mut self, run: &LostRun, block: BlockNo, health: BlockHealth) {
         let span = BlockSpan::new(block, 1);
         match health {
             BlockHealth::Intact => return self.add_healed(run, span),
             BlockHealth::Unknown => self.unknown.add(LostRun::new(span, None)),
-            BlockHealth::Lost { older, .. } if older.is_some() == run.has_older => {}
-            BlockHealth::Lost { older, .. } => self.add_older(run, span, older.is_some()),
+            BlockHealth::Lost { older, .. } => {
+                let has_older = older.is_some();
+                if has_older != run.has_older {
+                    self.add_older(run, span, has_older);
+                }
+            }
         }
         if self.remaining.len() < CHECKED_MAX {
             self.remaining.push((block, health));
         }
     }
 
-    /// Neighbours share one change, because each change splits a run, and every disk writes it.
+    /// Notes that a lost block has gained or lost an older version. Neighbouring blocks share one
+    /// change, because each change splits a run, and every disk writes it.
     fn add_older(&mut self, run: &LostRun, span: BlockSpan, has_older: bool) {
         if run.is_coarse {
-            let change = LostBlockChange::HasOlder(run.span, true);
+            // Only some blocks of such a run are lost, so one older version marks the whole run.
+            let change = LostBlockChange::HasOlder(run.span, has_older);
             if has_older && self.changes.last() != Some(&change) {
                 self.changes.push(change);
             }
-        } else if let Some(LostBlockChange::HasOlder(last, last_has_older)) =
-            self.changes.last_mut()
+            return;
+        }
+
+        if let Some(LostBlockChange::HasOlder(last, last_has_older)) = self.changes.last_mut()
             && *last_has_older == has_older
-            && BlockNo::new(last.mirror, last.end) == span.first()
+            && block_after(*last) == span.first()
         {
             last.end = span.end;
         } else {
@@ -72,9 +85,12 @@ impl Recheck {
         }
     }
 
+    /// Notes that a block is intact again. It extends the last change if that has healed the block
+    /// before it. Otherwise the block must be known as lost, so a coarse run heals only from its
+    /// start.
     fn add_healed(&mut self, run: &LostRun, span: BlockSpan) {
         if let Some(LostBlockChange::Healed(last)) = self.changes.last_mut()
-            && BlockNo::new(last.mirror, last.end) == span.first()
+            && block_after(*last) == span.first()
         {
             last.end = span.end;
         } else if run.certain().overlap(span).is_some() {
@@ -83,20 +99,25 @@ impl Recheck {
     }
 }
 
+fn block_after(span: BlockSpan) -> BlockNo {
+    BlockNo::new(span.mirror, span.end)
+}
+
 /// Splits a span into the steps of a recheck.
 fn steps(span: BlockSpan) -> impl Iterator<Item = BlockSpan> {
     let firsts = span.blocks().step_by(STEP_BLOCKS as usize);
     firsts.filter_map(move |first| BlockSpan::new(first, STEP_BLOCKS).overlap(span))
 }
 
-/// The parts of a list that are due for a recheck. A coarse run is due with its first block.
-fn due_parts(list: &LostBlocks, due: &LostBlocks) -> Vec<LostRun> {
+/// Selects the parts of the listed runs for which a recheck was requested. A coarse run, of which
+/// only the first block is known to be lost, is selected whole if that block was requested.
+fn due_parts(list: &LostBlocks, requested: &LostBlocks) -> Vec<LostRun> {
     let mut parts = Vec::new();
     for run in list.runs() {
-        for wanted in due.overlapping(run.certain()) {
+        for request in requested.overlapping(run.certain()) {
             if run.is_coarse {
                 parts.push(*run);
-            } else if let Some(span) = run.span.overlap(wanted.span) {
+            } else if let Some(span) = run.span.overlap(request.span) {
                 parts.push(LostRun { span, ..*run });
             }
         }
@@ -112,10 +133,8 @@ impl DamageTopic {
         fs: FsId,
         answers: &Answers,
     ) -> Vec<(BlockNo, BlockHealth)> {
-        let runs = self
-            .all_lost_blocks()
-            .await
-            .runs_of(&self.base.config(), fs);
+        let listed = self.all_lost_blocks().await;
+        let runs = listed.runs_of(&self.base.config(), fs);
         let total = runs.iter().map(|run| u64::from(run.span.count())).sum();
         let mut done = 0;
         let mut recheck = Recheck::default();
@@ -127,7 +146,9 @@ impl DamageTopic {
             }
         }
 
-        if !self.record_recheck(&recheck.changes).await {
+        let is_recorded = self.record_recheck(&recheck.changes).await;
+        if !is_recorded {
+            // `watch_lost_blocks` then reads them again, and updates the list.
             for run in &runs {
                 self.base.mirror.lost_news().ask_for_recheck(run.span);
             }
@@ -135,7 +156,8 @@ impl DamageTopic {
         recheck.remaining
     }
 
-    /// Returns whether all blocks of the step are intact.
+    /// Reads some blocks of a run again, and adds the results to `recheck`. Returns whether all of
+    /// them are intact.
     async fn recheck_step(&self, run: &LostRun, step: BlockSpan, recheck: &mut Recheck) -> bool {
         let found = self.base.mirror.recheck(step.blocks().collect()).await;
         for (block, health) in step.blocks().zip(&found) {
@@ -144,12 +166,13 @@ impl DamageTopic {
         found.iter().all(|health| *health == BlockHealth::Intact)
     }
 
-    /// Returns whether the cluster's list has the changes.
+    /// Applies the results of a recheck to this node's findings and to the cluster's list. Returns
+    /// whether the list has taken all of them.
     async fn record_recheck(&self, changes: &[LostBlockChange]) -> bool {
         let news = self.base.mirror.lost_news();
         news.update_unrecorded(changes);
-        for some in changes.chunks(CHANGES_MAX) {
-            if !self.change_lost_blocks(some.to_vec()).await {
+        for batch in changes.chunks(CHANGES_MAX) {
+            if !self.change_lost_blocks(batch.to_vec()).await {
                 return false;
             }
         }
@@ -158,12 +181,9 @@ impl DamageTopic {
         let config = self.base.config();
         for change in changes {
             if let LostBlockChange::Healed(span) = change {
-                let next = BlockSpan::new(BlockNo::new(span.mirror, span.end), 1);
-                if config
-                    .lost_blocks
-                    .overlapping(next)
-                    .any(|run| run.is_coarse)
-                {
+                let next = BlockSpan::new(block_after(*span), 1);
+                let mut runs_there = config.lost_blocks.overlapping(next);
+                if runs_there.any(|run| run.is_coarse) {
                     news.ask_for_recheck(next);
                 }
             }
@@ -171,17 +191,19 @@ impl DamageTopic {
         true
     }
 
-    /// Carries out the rechecks that are due, until the node stops.
+    /// Carries out the requested rechecks, until the node stops. It repeats the unfinished ones
+    /// after a pause that grows.
     pub(crate) async fn watch_lost_blocks(self: Arc<Self>) {
         let news = self.base.mirror.lost_news();
         let mut unfinished = LostBlocks::default();
-        let mut retry = PAUSE;
+        let mut retry_after = PAUSE;
         loop {
             if unfinished.is_empty() {
-                retry = PAUSE;
+                retry_after = PAUSE;
                 news.until_recheck().await;
-            } else if timeout(retry, news.until_recheck()).await.is_err() {
-                retry *= 2;
+            } else if timeout(retry_after, news.until_recheck()).await.is_err() {
+                // No new request has come, so it is the turn of the unfinished runs.
+                retry_after *= 2;
                 for run in std::mem::take(&mut unfinished).runs() {
                     news.ask_for_recheck(run.span);
                 }
@@ -194,35 +216,36 @@ impl DamageTopic {
             for run in self.recheck_runs(due).await {
                 unfinished.add(LostRun::new(run.span, None));
             }
-            let rest = self.base.cluster.now().since(began) * RETRY_FACTOR;
-            retry = retry.max(rest).min(RETRY_MAX);
+
+            let time_taken = self.base.cluster.now().since(began);
+            retry_after = retry_after.max(time_taken * RETRY_FACTOR).min(RETRY_MAX);
         }
     }
 
-    /// Returns the runs that need another recheck. These include the findings that the list lacks,
-    /// because no server watches them.
-    async fn recheck_runs(&self, mut runs: Vec<LostRun>) -> Vec<LostRun> {
+    /// Reads some runs again, and updates the list. Returns the runs that need another recheck.
+    /// These include the findings that the list lacks, because no server watches them.
+    async fn recheck_runs(&self, runs: Vec<LostRun>) -> Vec<LostRun> {
         let mut recheck = Recheck::default();
         for run in &runs {
             for step in steps(run.span) {
                 let is_intact = self.recheck_step(run, step, &mut recheck).await;
+                // A coarse run heals only from its start, so its first bad block ends the search.
                 if run.is_coarse && !is_intact {
                     break;
                 }
             }
         }
 
-        if self.record_recheck(&recheck.changes).await {
-            runs = recheck.unknown.runs().to_vec();
-        }
-        runs.extend(
-            self.base
-                .mirror
-                .lost_news()
-                .unrecorded(&self.base.config())
-                .runs(),
-        );
-        runs
+        let is_recorded = self.record_recheck(&recheck.changes).await;
+        let mut unfinished = if is_recorded {
+            recheck.unknown.runs().to_vec()
+        } else {
+            runs
+        };
+        let news = self.base.mirror.lost_news();
+        let unrecorded = news.unrecorded(&self.base.config());
+        unfinished.extend(unrecorded.runs());
+        unfinished
     }
 
     /// Asks for a recheck whenever a copy here becomes current, and at the daemon's start. That
@@ -242,7 +265,8 @@ impl DamageTopic {
         }
     }
 
-    /// Asks for a recheck after a scrub without losses. A sector can work again without a write.
+    /// Asks for a recheck of the lost blocks of all mirrors with a current copy on this node. It
+    /// follows a scrub without losses, because a sector can work again without a write.
     pub(crate) fn recheck_own_copies(&self) {
         for (mirror, _) in self.own_current_copies() {
             self.ask_for_recheck_of(mirror);
@@ -250,8 +274,8 @@ impl DamageTopic {
     }
 
     fn ask_for_recheck_of(&self, mirror: MirrorId) {
-        let all = BlockSpan::new(BlockNo::new(mirror, 0), u32::MAX);
-        for run in self.base.config().lost_blocks.overlapping(all) {
+        let whole_mirror = BlockSpan::new(BlockNo::new(mirror, 0), u32::MAX);
+        for run in self.base.config().lost_blocks.overlapping(whole_mirror) {
             self.base.mirror.lost_news().ask_for_recheck(run.span);
         }
     }
