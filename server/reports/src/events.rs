@@ -135,8 +135,33 @@ impl Event {
     }
 }
 
-/// An event without its time: its kind, whether it reports a problem, and its text.
-pub type News = (Kind, bool, String);
+/// An event without its time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct News {
+    /// Its kind.
+    pub kind: Kind,
+    /// Whether it reports a problem.
+    pub is_bad: bool,
+    /// Its sentence.
+    pub text: String,
+}
+
+impl News {
+    /// An event that may report a problem.
+    pub fn new(kind: Kind, is_bad: bool, text: String) -> News {
+        News { kind, is_bad, text }
+    }
+
+    /// An event that reports a problem.
+    pub fn warning(kind: Kind, text: String) -> News {
+        News::new(kind, true, text)
+    }
+
+    /// An event that reports no problem.
+    pub fn info(kind: Kind, text: String) -> News {
+        News::new(kind, false, text)
+    }
+}
 
 /// Computes the events between two successive views.
 pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
@@ -146,16 +171,16 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             0 => "this node has no cluster configuration yet".into(),
             epoch => format!("pulsard started in epoch {epoch}: {}", who(new)),
         };
-        return vec![(Kind::Epoch, false, text)];
+        return vec![News::info(Kind::Epoch, text)];
     };
 
     let mut news = Vec::new();
     if new.member && !before.member {
         let text = "this node is now a member of the cluster";
-        news.push((Kind::LetIn, false, text.into()));
+        news.push(News::info(Kind::LetIn, text.into()));
     } else if before.member && !new.member {
         let text = "the cluster declared this node dead; its programs wait until it rejoins";
-        news.push((Kind::CutOff, true, text.into()));
+        news.push(News::warning(Kind::CutOff, text.into()));
     }
 
     let was = &*before.config;
@@ -174,7 +199,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     let epoch = config.epoch.0;
     if config.epoch != was.epoch {
         let text = format!("epoch {epoch}: {}", who(new));
-        news.push((Kind::Epoch, false, text));
+        news.push(News::info(Kind::Epoch, text));
     }
 
     if new.recovered != before.recovered && new.recovered > cluster::Layer::None {
@@ -185,7 +210,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             ""
         };
         let text = format!("epoch {epoch}: layer {name} has recovered{all}");
-        news.push((Kind::Recovered, false, text));
+        news.push(News::info(Kind::Recovered, text));
     }
 
     news
@@ -198,7 +223,7 @@ fn add_timing_change(was: &Config, config: &Config, news: &mut Vec<News>) {
     {
         let dead_s = change.timeouts.waits.dead.as_secs_f32();
         let text = format!("the timings have changed: a silent node is dead after {dead_s} s");
-        news.push((Kind::Daemon, false, text));
+        news.push(News::info(Kind::Daemon, text));
     }
 }
 
@@ -209,18 +234,18 @@ fn add_node_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
         match old {
             None => {
                 let text = format!("node {name} ({}) joined", node.addr);
-                news.push((Kind::NodeJoined, false, text));
+                news.push(News::info(Kind::NodeJoined, text));
             }
             Some(old) if old.up && !node.up => {
                 let text = format!("node {name} is down");
-                news.push((Kind::NodeDown, true, text));
+                news.push(News::warning(Kind::NodeDown, text));
             }
             Some(_) => {}
         }
 
         if node.up && old.is_none_or(|old| !old.up || old.incarnation != node.incarnation) {
             let text = format!("node {name} is up");
-            news.push((Kind::NodeUp, false, text));
+            news.push(News::info(Kind::NodeUp, text));
         }
     }
 }
@@ -231,14 +256,14 @@ fn add_disk_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
         let Some(old) = was.disks.get(id) else {
             let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
             let text = format!("{place} was added, {size}");
-            news.push((Kind::DiskAdded, false, text));
+            news.push(News::info(Kind::DiskAdded, text));
             continue;
         };
 
         if old.blocks < disk.blocks {
             let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
             let text = format!("{place} has grown to {size}");
-            news.push((Kind::DiskAdded, false, text));
+            news.push(News::info(Kind::DiskAdded, text));
         }
 
         if old.health != disk.health {
@@ -250,7 +275,7 @@ fn add_disk_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
                 DiskHealth::Good => (Kind::DiskAdded, "is in use again"),
             };
             let text = format!("{place} {what}");
-            news.push((kind, kind == Kind::DiskFault, text));
+            news.push(News::new(kind, kind == Kind::DiskFault, text));
         }
     }
 }
@@ -263,7 +288,7 @@ fn add_new_filesystems(was: &Config, config: &Config, news: &mut Vec<News>) {
                 "file system {} was created (copies: {})",
                 fs.name, fs.copies
             );
-            news.push((Kind::FsMade, false, text));
+            news.push(News::info(Kind::FsMade, text));
         }
     }
 }
@@ -315,7 +340,7 @@ impl CopyChange {
             MemberState::Stale { .. } => Kind::CopyStale,
             MemberState::Syncing { .. } => Kind::CopySyncing,
         };
-        (kind, kind == Kind::CopyStale, self.text(config))
+        News::new(kind, kind == Kind::CopyStale, self.text(config))
     }
 
     fn text(&self, config: &Config) -> String {
@@ -405,6 +430,21 @@ impl EventLog {
         self.append(kind, bad, text.into(), Concerns::default());
     }
 
+    /// Adds an event that reports a problem.
+    pub fn warn(&self, kind: Kind, text: impl Into<String>) {
+        self.add(kind, true, text);
+    }
+
+    /// Adds an event that reports no problem.
+    pub fn inform(&self, kind: Kind, text: impl Into<String>) {
+        self.add(kind, false, text);
+    }
+
+    /// Adds an event that a pure function has worded.
+    pub fn add_news(&self, news: News) {
+        self.add(news.kind, news.is_bad, news.text);
+    }
+
     /// Adds an event that may concern a service.
     pub fn add_about(&self, service: Option<String>, kind: Kind, bad: bool, text: String) {
         let concerns = Concerns {
@@ -482,8 +522,8 @@ impl EventLog {
     /// Adds the events between two successive views.
     pub fn view_changed(&self, old: Option<&View>, new: &View) {
         self.state.lock().epoch = new.config.epoch.0;
-        for (kind, bad, text) in changes(old, new) {
-            self.add(kind, bad, text);
+        for news in changes(old, new) {
+            self.add_news(news);
         }
     }
 
@@ -536,7 +576,7 @@ mod tests {
         without.recovered = Layer::None;
         let texts: Vec<String> = changes(Some(&all), &without)
             .into_iter()
-            .map(|(_, _, text)| text)
+            .map(|news| news.text)
             .collect();
         assert_eq!(
             texts,
@@ -552,7 +592,7 @@ mod tests {
         recovered.recovered = Layer::Fs;
         let texts: Vec<String> = changes(Some(&without), &recovered)
             .into_iter()
-            .map(|(_, _, text)| text)
+            .map(|news| news.text)
             .collect();
         assert_eq!(
             texts,
@@ -577,7 +617,7 @@ mod tests {
         let mut before = view(three());
         let count = |before: &View| {
             let news = changes(Some(before), &changed).into_iter();
-            news.filter(|(kind, ..)| *kind == Kind::Daemon).count()
+            news.filter(|news| news.kind == Kind::Daemon).count()
         };
         assert_eq!(count(&before), 1);
         before.member = false;
@@ -588,7 +628,7 @@ mod tests {
     fn events_are_bounded_and_numbered() {
         let log = EventLog::new(Arc::new(|| 5));
         for i in 0..EventLog::KEPT + 10 {
-            log.add(Kind::Daemon, false, format!("{i}"));
+            log.inform(Kind::Daemon, format!("{i}"));
         }
         assert_eq!(log.since(0).len(), EventLog::KEPT);
         assert_eq!(log.since(EventLog::KEPT as u64 + 9).len(), 1);

@@ -362,7 +362,7 @@ impl AbsentDisk {
 
 /// Adds the events of the healing between two configurations.
 pub(super) fn add_news(was: &Config, config: &Config, news: &mut Vec<News>) {
-    let mut add = |is_bad, text: String| news.push((Kind::Healing, is_bad, text));
+    let mut add = |is_bad, text: String| news.push(News::new(Kind::Healing, is_bad, text));
     let before = &was.stand_ins;
     let now = &config.stand_ins;
     let wait = duration(now.wait_s.into());

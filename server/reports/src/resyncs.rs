@@ -41,7 +41,7 @@ impl Resyncs {
                 let copied = size(run.copied + progress.copied);
                 let text =
                     format!("disk {disk} is catching up: {copied} copied; copies left: {left}");
-                Some((Kind::CopySyncing, false, text))
+                Some(News::info(Kind::CopySyncing, text))
             }
             MirrorEvent::ResyncFinished {
                 mirror,
@@ -59,9 +59,8 @@ impl Resyncs {
                 }
 
                 let copied = size(self.0.remove(&disk)?.copied);
-                Some((
+                Some(News::info(
                     Kind::CopyInSync,
-                    false,
                     format!("disk {disk} is up to date; {copied} were copied"),
                 ))
             }

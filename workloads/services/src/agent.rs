@@ -85,9 +85,7 @@ impl Services {
                 "service {group} restarts, because a version before 1.0.0-rc.4 has started it, and \
                  this one cannot continue it"
             );
-            self.node
-                .events()
-                .add(reports::events::Kind::Daemon, true, text);
+            self.node.events().warn(reports::events::Kind::Daemon, text);
         }
         for group in &left {
             let life = life.filter(|life| Lock::of(group).is_held(&self.node, *life));

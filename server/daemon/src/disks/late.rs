@@ -68,7 +68,7 @@ impl LateOpening {
             Ok(()) => {
                 self.node.disks.disk_forgotten(name);
                 let text = format!("disk {name} has answered, and is open now");
-                self.node.events().add(Kind::Daemon, false, text);
+                self.node.events().inform(Kind::Daemon, text);
             }
             Err(why) if self.require_wanted().is_ok() => {
                 self.node.disks.disk_forgotten(name);
@@ -168,7 +168,7 @@ impl LateOpening {
         self.ssds.note_found(label.disk);
         if halves.is_out_of_step() {
             let text = out_of_step(&self.device.name, &ssd);
-            self.node.events().add(Kind::Daemon, true, text);
+            self.node.events().warn(Kind::Daemon, text);
         }
         Ok(halves)
     }

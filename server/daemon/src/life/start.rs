@@ -233,9 +233,8 @@ fn watch_problems(commands: &Arc<Commands>) {
 }
 
 fn announce_start(node: &Node, commit: &str) {
-    node.events().add(
+    node.events().inform(
         Kind::Daemon,
-        false,
         format!(
             "pulsard started, version {} (commit {commit})",
             env!("CARGO_PKG_VERSION")
@@ -396,14 +395,14 @@ async fn start_node(
     }
 
     for text in opened.moved {
-        node.events().add(Kind::Daemon, false, text);
+        node.events().inform(Kind::Daemon, text);
     }
     for text in warnings::find(config, settings)
         .into_iter()
         .chain(crate::memory::warning(config, settings.cache_mib))
         .chain(opened.warnings)
     {
-        node.events().add(Kind::Daemon, true, text);
+        node.events().warn(Kind::Daemon, text);
     }
     Ok((node, files))
 }

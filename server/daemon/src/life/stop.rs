@@ -30,8 +30,7 @@ impl Daemon {
         let node = &self.commands.node;
         let mounts = &self.commands.mounts;
         self.restore.abort();
-        node.events()
-            .add(Kind::Daemon, false, "pulsard is stopping");
+        node.events().inform(Kind::Daemon, "pulsard is stopping");
 
         self.commands.services.close().await;
 

@@ -297,8 +297,8 @@ mod tests {
         }
 
         let log = EventLog::new(Arc::new(|| 5));
-        log.add(Kind::NodeDown, true, "$(n1) is; down");
-        log.add(Kind::Daemon, false, "2");
+        log.warn(Kind::NodeDown, "$(n1) is; down");
+        log.inform(Kind::Daemon, "2");
         let out = dir.path().join("out");
         let lines = || {
             std::fs::read_to_string(&out)

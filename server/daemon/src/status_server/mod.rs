@@ -112,9 +112,8 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
             let status_server = status_server.clone();
             node.spawn(async move { server.run(status_server).await });
         }
-        Err(e) => node.events().add(
+        Err(e) => node.events().warn(
             Kind::Daemon,
-            true,
             format!("only root can run 'pulsar status': {e}"),
         ),
     }
@@ -130,7 +129,7 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
         let page = format!("http://{address}/");
         node.set_page(page.clone());
         node.events()
-            .add(Kind::Daemon, false, format!("the status page is at {page}"));
+            .inform(Kind::Daemon, format!("the status page is at {page}"));
         http::serve(listener, address.ip().is_loopback(), status_server).await;
     });
 }
@@ -144,9 +143,8 @@ async fn listen(node: &Node, wanted: Option<&str>) -> (SocketAddr, TcpListener) 
             Ok(bound) => return bound,
             Err(why) if !std::mem::replace(&mut is_told, true) => {
                 let at = wanted.unwrap_or("127.0.0.1");
-                node.events().add(
+                node.events().warn(
                     Kind::Daemon,
-                    true,
                     format!("cannot serve the status page at {at}: {why}"),
                 );
             }

@@ -424,7 +424,7 @@ impl Commands {
                             "{name} cannot take over the replication to {}: {why}",
                             route.target
                         );
-                        self.node.events().add(Kind::Task, true, text.clone());
+                        self.node.events().warn(Kind::Task, text.clone());
                         format!("warning: {text}")
                     }
                 },

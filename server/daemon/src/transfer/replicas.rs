@@ -230,7 +230,7 @@ impl Opened {
             self.node.snapshots.change_sites(self.id, command).await?;
             let node = node_name(&config, local);
             let text = format!("{node} copies {} to {target} from now on", self.name);
-            self.node.events().add(Kind::Task, false, text);
+            self.node.events().inform(Kind::Task, text);
         }
         Ok(())
     }
@@ -340,7 +340,7 @@ impl Commands {
                 format!("on {}: {why}", node_name(&config, local))
             };
             if before.failure.stopped_by.is_none() {
-                self.node.events().add(Kind::Task, true, text.clone());
+                self.node.events().warn(Kind::Task, text.clone());
             }
 
             if before.failure.stopped_by.as_ref() != Some(&why)

@@ -94,7 +94,7 @@ impl NodeBase {
         let why = failure.message;
         if last_failure.as_ref() != Some(&why) {
             let text = format!("cannot {} of {fs_name} now: {why}", job.what());
-            self.events.add(Kind::Task, true, text);
+            self.events.warn(Kind::Task, text);
         }
         sleep(job.pause_after(began.elapsed())).await;
         Some(why)

@@ -366,7 +366,7 @@ pub(crate) struct GrantsReply {
 }
 
 impl GrantsReply {
-    /// `ranges` is `None` if the node has forgotten some grants. The caller sets `is_starting`.
+    /// The reply of a node that has started. `ranges` is `None` if it has forgotten some grants.
     pub(crate) fn new(ranges: Option<Vec<Grant>>) -> GrantsReply {
         GrantsReply {
             ranges,

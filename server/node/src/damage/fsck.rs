@@ -315,6 +315,9 @@ impl DamageTopic {
     }
 }
 
+/// The epoch since which a copy is outdated if it has never been current.
+const MADE_ANEW: Epoch = Epoch(0);
+
 /// Whether the copies allow a repair of a file system.
 #[derive(Debug, PartialEq, Eq)]
 enum Copies {
@@ -340,10 +343,10 @@ impl Copies {
             let has_all_copies = config.count_copies(mirror, is_good) >= wanted;
             for copy in mirror.members.iter().filter(|copy| !is_good(copy)) {
                 match copy.state {
-                    // Epoch 0 marks a copy that is made anew. As the target of a move, it has only
-                    // what the other copies gave it.
-                    MemberState::Syncing { since: Epoch(0) } if has_all_copies => is_moving = true,
-                    MemberState::Stale { since: Epoch(0) } if has_all_copies => {}
+                    // The target of a move has only what the other copies gave it. So it is not
+                    // missing, even while it is out of reach.
+                    MemberState::Syncing { since: MADE_ANEW } if has_all_copies => is_moving = true,
+                    MemberState::Stale { since: MADE_ANEW } if has_all_copies => {}
                     _ if mirror.fs == fs => {
                         let node = config.node_of(copy.disk);
                         missing.extend(node.map(|node| node_name(config, node)));

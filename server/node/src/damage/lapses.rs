@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(10);
 
 impl DamageTopic {
-    /// Narrows the ranges of snapshots that outdated copies may have missed, until the node stops.
-    /// Only the running node with the lowest id does this.
+    /// Narrows the ranges of snapshots that the current copies may have missed, until the node
+    /// stops. Only the running node with the lowest id does this.
     pub(super) async fn narrow_lapses(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;

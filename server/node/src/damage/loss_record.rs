@@ -289,7 +289,7 @@ impl DamageTopic {
         let loss = self
             .losses
             .change(|record| record.add(self.base.cluster.local(), name, loss, key))?;
-        self.base.events.add(Kind::Lost, true, loss.what());
+        self.base.events.warn(Kind::Lost, loss.what());
         Some(loss)
     }
 
@@ -476,11 +476,9 @@ impl DamageTopic {
             return Ok(Vec::new());
         }
 
-        self.base.events.add(
-            Kind::Daemon,
-            false,
-            "an administrator has acknowledged all losses",
-        );
+        self.base
+            .events
+            .inform(Kind::Daemon, "an administrator has acknowledged all losses");
         self.share_losses().await;
         self.losses.save().await?;
 

@@ -121,7 +121,7 @@ impl DamageTopic {
         let command = Command::Pool(PoolCommand::LostBlocks(changes));
         self.base.propose(command).await?;
         let text = "an administrator has acknowledged the lost blocks";
-        self.base.events.add(Kind::Daemon, false, text);
+        self.base.events.inform(Kind::Daemon, text);
         Ok(Some(
             "acknowledged the lost blocks; they stay unreadable, and 'pulsar fsck NAME' still \
              names their files",

@@ -26,8 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// It checks that file's path less often, because this takes the tokens of all directories above.
 const POLLS_PER_PATH: u64 = 5;
 
-/// Records that a mount has lost the unwritten changes of these files, unless the record has that
-/// loss already. It returns at once, and the paths of the files follow as they are found.
+/// Records that a mount has lost the unwritten changes of these files. It leaves out a loss
+/// that the last daemon has handed over, and the files that have just been recorded. It returns at
+/// once, and the paths of the files follow as they are found.
 pub fn tell(topic: &Arc<DamageTopic>, fs: &str, files: &[Ino]) {
     let inodes = BTreeSet::from_iter(files.iter().map(|ino| ino.0));
     let inherited = topic.losses.inherited.lock();
@@ -131,7 +132,7 @@ fn end_stores(topic: &DamageTopic, time_ms: u64) {
         let number = topic.base.config().inode_number(file.inode);
         let place = file.path.unwrap_or_else(|| format!("inode {number}"));
         let text = format!("{fs}: {place} was removed or replaced, so the report of its loss ends");
-        topic.base.events.add(Kind::Daemon, false, text);
+        topic.base.events.inform(Kind::Daemon, text);
     }
 }
 
@@ -373,7 +374,7 @@ pub(crate) async fn name_files(
                 ..file.clone()
             };
             let text = event_text(name, &shown, path.as_deref());
-            topic.base.events.add(Kind::Lost, true, text);
+            topic.base.events.warn(Kind::Lost, text);
         }
         paths.push(path.as_deref().map(show_path));
     }
@@ -381,9 +382,8 @@ pub(crate) async fn name_files(
     let more = loss.file_count.unwrap_or(0).saturating_sub(NAMED_MAX);
     if more > 0 {
         let what = if loss.of_locks { "locks" } else { "data" };
-        topic.base.events.add(
+        topic.base.events.warn(
             Kind::Lost,
-            true,
             format!("{name}: {more} more files lost {what}; see 'pulsar losses'"),
         );
     }

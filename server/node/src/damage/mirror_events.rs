@@ -69,7 +69,7 @@ impl Burst {
                      first was {block} ({what})"
                 ),
             };
-            (Kind::Repair, true, text)
+            News::warning(Kind::Repair, text)
         };
         self.repaired.iter().map(describe).collect()
     }
@@ -92,13 +92,13 @@ pub(crate) async fn follow(topic: Weak<DamageTopic>, mut reports: Receiver<Mirro
                 let text = format!(
                     "{lost} reports of the mirror layer were dropped because they came too fast"
                 );
-                topic.base.events.add(Kind::Repair, true, text);
+                topic.base.events.warn(Kind::Repair, text);
             }
             Ok(Err(RecvError::Closed)) => return,
             Err(BurstIsOver) => {
                 let burst = std::mem::take(&mut burst);
-                for (kind, bad, text) in burst.repairs() {
-                    topic.base.events.add(kind, bad, text);
+                for news in burst.repairs() {
+                    topic.base.events.add_news(news);
                 }
             }
         }
@@ -122,8 +122,8 @@ fn handle_report(
     let resync_news = resyncs.add(&report, &topic.base.config(), topic.base.cluster.now());
     let other_report = burst.add(report);
     let other_news = other_report.and_then(|report| news_of(&report, &topic.base.config()));
-    if let Some((kind, bad, text)) = other_news.or(resync_news) {
-        topic.base.events.add(kind, bad, text);
+    if let Some(news) = other_news.or(resync_news) {
+        topic.base.events.add_news(news);
     }
 }
 
@@ -159,21 +159,21 @@ fn news_of(report: &MirrorEvent, config: &Config) -> Option<News> {
             let text = format!(
                 "disk {disk} cannot read {blocks} of its blocks even after their repair; replace it"
             );
-            Some((Kind::Repair, true, text))
+            Some(News::warning(Kind::Repair, text))
         }
         MirrorEvent::TagsLost { disk, blocks, why } => {
             let text = format!(
                 "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); the cluster \
                  repairs them if another copy has them"
             );
-            Some((Kind::Repair, true, text))
+            Some(News::warning(Kind::Repair, text))
         }
         MirrorEvent::DiskBehind { disk, .. } => {
             let text = format!(
                 "disk {disk} holds old data (restored from a backup or a snapshot, or damaged); \
                  the cluster updates its copies, and does not use them until that is done"
             );
-            Some((Kind::Repair, true, text))
+            Some(News::warning(Kind::Repair, text))
         }
         MirrorEvent::WrongPointer {
             block,
@@ -185,28 +185,29 @@ fn news_of(report: &MirrorEvent, config: &Config) -> Option<News> {
                 "the disks have refused to change {blocks} block(s): inode {owner} points to \
                  {block}, which it does not own; run 'pulsar fsck NAME --repair'"
             );
-            Some((Kind::Lost, true, text))
+            Some(News::warning(Kind::Lost, text))
         }
-        MirrorEvent::DiskFaulted { disk, why } => {
-            Some((Kind::DiskFault, true, format!("disk {disk} failed: {why}")))
-        }
+        MirrorEvent::DiskFaulted { disk, why } => Some(News::warning(
+            Kind::DiskFault,
+            format!("disk {disk} failed: {why}"),
+        )),
         MirrorEvent::DiskSpace { disk, lacks } => {
             let text = space_text(&format!("disk {disk}"), lacks.as_deref());
-            Some((Kind::Space, lacks.is_some(), text))
+            Some(News::new(Kind::Space, lacks.is_some(), text))
         }
         MirrorEvent::DiskSilent { disk, silent: true } => {
             let text = format!(
                 "disk {disk} does not respond; the cluster continues without it, and uses it \
                  again once it responds"
             );
-            Some((Kind::DiskFault, true, text))
+            Some(News::warning(Kind::DiskFault, text))
         }
         MirrorEvent::DiskSilent {
             disk,
             silent: false,
         } => {
             let text = format!("disk {disk} responds again");
-            Some((Kind::DiskAdded, false, text))
+            Some(News::info(Kind::DiskAdded, text))
         }
         MirrorEvent::ScrubFinished { report } => {
             let text = format!(
@@ -214,7 +215,7 @@ fn news_of(report: &MirrorEvent, config: &Config) -> Option<News> {
                  or not verified",
                 report.checked, report.repaired, report.unrepaired
             );
-            Some((Kind::Task, report.unrepaired > 0, text))
+            Some(News::new(Kind::Task, report.unrepaired > 0, text))
         }
     }
 }
@@ -237,7 +238,7 @@ mod tests {
                 && burst.add(repaired(2, 7)).is_none()
         );
 
-        let texts: Vec<String> = burst.repairs().into_iter().map(|(.., text)| text).collect();
+        let texts: Vec<String> = burst.repairs().into_iter().map(|news| news.text).collect();
         assert!(
             texts.len() == 2 && texts[0].starts_with("500 damaged blocks on disk d1"),
             "{texts:?}"

@@ -85,9 +85,8 @@ impl Pause {
     }
 }
 
-/// What the failed repairs of each file system leave for the next attempt.
-#[derive(Default)]
 /// The state that the failed repairs of each file system leave for the next attempt.
+#[derive(Default)]
 struct FailedRepairs {
     pauses: VecMap<FsId, Pause>,
     /// The inodes that they have added to the losses.
@@ -184,7 +183,7 @@ impl DamageTopic {
         let length = humantime::format_duration(pause.length);
         failed.pauses.insert(id, pause);
         let text = format!("{failure}; the next attempt follows in {length}");
-        self.base.events.add(Kind::Task, true, text);
+        self.base.events.warn(Kind::Task, text);
     }
 
     /// Records a loss for each file system that a rollback has reverted since the epoch `after`. No
@@ -220,9 +219,8 @@ impl DamageTopic {
             return Ok(());
         }
 
-        self.base.events.add(
+        self.base.events.inform(
             Kind::Task,
-            false,
             format!("the automatic repair of {name} has begun"),
         );
 
@@ -270,7 +268,7 @@ impl DamageTopic {
             if attempt == Attempt::First {
                 return Err(Failure::new(text));
             }
-            self.base.events.add(Kind::Lost, true, text);
+            self.base.events.warn(Kind::Lost, text);
         }
 
         self.confirm_repair(id, &fs, config.epoch).await?;
@@ -279,7 +277,7 @@ impl DamageTopic {
              lost+found after 'pulsar losses ack'",
             tried.len()
         );
-        self.base.events.add(Kind::Task, false, text);
+        self.base.events.inform(Kind::Task, text);
         Ok(())
     }
 
@@ -293,7 +291,7 @@ impl DamageTopic {
             );
             let text = format!("{name}: {}: {outcome}: {change}", place_of(fs, *ino).await);
             if number < NAMED_MAX {
-                self.base.events.add(Kind::Lost, true, text)
+                self.base.events.warn(Kind::Lost, text)
             } else {
                 tracing::warn!("{text}")
             }
@@ -317,7 +315,7 @@ impl DamageTopic {
             )));
         }
         if let Some(choice) = report.open_choice() {
-            self.base.events.add(Kind::Lost, true, choice);
+            self.base.events.warn(Kind::Lost, choice);
         }
         Ok(report.hurt.with_older_metadata)
     }
@@ -342,7 +340,7 @@ impl DamageTopic {
                 "{} has gone back to a time without quotas; set them again with 'pulsar quota set'",
                 info.name
             );
-            self.base.events.add(Kind::Lost, true, text);
+            self.base.events.warn(Kind::Lost, text);
         }
         Ok(())
     }

@@ -44,11 +44,9 @@ impl DiskTopic {
         } else {
             "drains"
         };
-        self.base.events.add(
-            Kind::Task,
-            false,
-            format!("the cluster {event} {kind} {name}"),
-        );
+        self.base
+            .events
+            .inform(Kind::Task, format!("the cluster {event} {kind} {name}"));
 
         if how.cancel {
             return Ok(describe_cancelled(&config, drainee, &name));

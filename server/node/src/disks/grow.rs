@@ -56,13 +56,13 @@ impl DiskTopic {
             .await
             .context(what)?;
 
-        // If the disk's label was larger than the configuration says, the new blocks may have data
-        // from a history that this node has given up. The node must then clear them.
-        let is_clear = size.blocks <= info.blocks;
+        // A label that is larger than the configuration says may stem from a time that this node
+        // has given up. The new blocks may then have data, and the node must clear them.
+        let was_label_ahead = size.blocks > info.blocks;
         let grow = PoolCommand::GrowDisk {
             disk,
             blocks,
-            is_clear,
+            is_clear: !was_label_ahead,
         };
         self.base.propose(Command::Pool(grow)).await?;
 

@@ -89,14 +89,14 @@ impl DiskTopic {
         Some(self.base.cluster.now().since(last_answer).as_secs())
     }
 
-    /// The paths of this node's disks whose devices have answered nothing for some time.
+    /// The paths of this node's disks whose devices have answered nothing for some time. A disk
+    /// whose last answer is unknown counts as idle.
     pub fn idle_disk_paths(&self, time: Duration) -> Vec<String> {
         let mut paths = self.base.disk_paths();
         for (id, disk) in &self.base.config().disks {
-            if self
-                .idle_s(*id)
-                .is_some_and(|idle_s| idle_s < time.as_secs())
-            {
+            let idle_s = self.idle_s(*id);
+            let is_busy = idle_s.is_some_and(|idle_s| idle_s < time.as_secs());
+            if is_busy {
                 paths.remove(&disk.uuid);
             }
         }

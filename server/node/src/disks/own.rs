@@ -60,7 +60,7 @@ impl DiskTopic {
     async fn give_up(&self, disk: DiskId) {
         let text =
             format!("cannot open disk {disk} of this node: the cluster continues without it");
-        self.base.events.add(Kind::DiskFault, true, text);
+        self.base.events.warn(Kind::DiskFault, text);
         if let Err(e) = self.base.commit(Command::DiskMissing { disk }).await {
             tracing::error!("cannot tell the cluster to continue without disk {disk}: {e}");
         }
@@ -102,11 +102,9 @@ impl DiskTopic {
     /// Records that a disk named in the settings cannot be used. Events and status put its name
     /// before `why`.
     pub fn disk_failed(&self, name: String, why: Failure) {
-        self.base.events.add(
-            Kind::DiskFault,
-            true,
-            format!("cannot use disk {name}: {why}"),
-        );
+        self.base
+            .events
+            .warn(Kind::DiskFault, format!("cannot use disk {name}: {why}"));
         self.disk_errors.lock().push((name, why));
     }
 
@@ -253,9 +251,8 @@ impl DiskTopic {
                 .await?;
         }
 
-        self.base.events.add(
+        self.base.events.inform(
             Kind::DiskAdded,
-            false,
             format!("disk {new} replaces the failed disk {old}"),
         );
         Ok(())

@@ -99,7 +99,7 @@ impl DiskTopic {
         ))
     }
 
-    /// Removes a node that is up, and waits until its copies have moved to the others.
+    /// Moves all copies off a node that is up, and waits until it has left.
     async fn empty_and_remove_node(
         &self,
         id: NodeId,

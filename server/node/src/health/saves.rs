@@ -82,7 +82,7 @@ impl HealthTopic {
             let failure = format!("{} has failed: {error}", save.subject());
             if !had_failures {
                 let text = format!("this node cannot save its state, and keeps trying: {failure}");
-                self.base.events.add(Kind::Daemon, true, text);
+                self.base.events.warn(Kind::Daemon, text);
             }
             failures.insert(save, failure);
             return;
@@ -91,7 +91,7 @@ impl HealthTopic {
         failures.remove(&save);
         if had_failures && failures.is_empty() {
             let text = "this node can save its state again";
-            self.base.events.add(Kind::Daemon, false, text);
+            self.base.events.inform(Kind::Daemon, text);
         }
     }
 

@@ -233,9 +233,9 @@ impl HealthTopic {
     fn announce_change(&self, before: &Known, now: &Progress) {
         let events = &self.base.events;
         match now.stalls.first() {
-            Some(first) if !before.is_stalled() => events.add(Kind::Stall, true, &first.what),
+            Some(first) if !before.is_stalled() => events.warn(Kind::Stall, &first.what),
             None if before.is_stalled() => {
-                events.add(Kind::Stall, false, "the work of this node advances again");
+                events.inform(Kind::Stall, "the work of this node advances again");
             }
             _ => {}
         }

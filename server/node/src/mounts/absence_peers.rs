@@ -19,11 +19,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The other nodes that have been members after an epoch. A node that was declared dead in the next
 /// epoch has done nothing.
 fn peers(config: &Config, me: NodeId, epoch: Epoch) -> Vec<NodeId> {
-    let all = config
-        .nodes
-        .iter()
-        .filter(|(id, node)| **id != me && (node.up || node.changed > epoch.next()));
-    all.map(|(id, _)| *id).collect()
+    let mut peers = Vec::new();
+    for (id, node) in &config.nodes {
+        let has_gone_down_later = node.changed > epoch.next();
+        if *id != me && (node.up || has_gone_down_later) {
+            peers.push(*id);
+        }
+    }
+    peers
 }
 
 /// The grants of each peer that has answered. `None` if it cannot tell.
@@ -81,7 +84,7 @@ impl MountTopic {
                     has_announced_wait = true;
                     self.base
                         .events
-                        .add(Kind::LetIn, false, self.health.wait_for_peer(node).what);
+                        .inform(Kind::LetIn, self.health.wait_for_peer(node).what);
                 }
             }
             if round > 0 {
@@ -122,8 +125,9 @@ impl MountTopic {
         granted
     }
 
-    /// Waits until all peers answer, or this node's patience ends. It also stops when a peer's
-    /// daemon has exited, because that peer has forgotten what it has used.
+    /// Waits until all peers answer a question, for at most [`COURTESY_TIME`] in the majority. It
+    /// stops early if a peer cannot tell which files it has used, for example because its daemon
+    /// has exited.
     async fn wait_for_silent(&self, epoch: Epoch) {
         let has_one_exited = || {
             let config = self.base.config();
@@ -138,7 +142,7 @@ impl MountTopic {
         tokio::select! {
             biased;
             () = one_exits => {}
-            _ = self.grants_after(epoch) => {}
+            _answers = self.grants_after(epoch) => {}
         }
     }
 

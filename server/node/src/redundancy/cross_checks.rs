@@ -284,8 +284,8 @@ impl CrossChecks {
         let mut wanted = VecMap::from_iter(unchecked.map(|id| (*id, CrossCheck::ForHoles)));
         for (id, going) in going_disks {
             // If only one copy stays, one bad sector on it costs a file, so the check reads its
-            // contents. It skips a copy that a resync has just filled, unless the mirror has a
-            // stand-in: that resync may then have been months ago.
+            // contents. Of a copy that a resync has just filled it reads only the tags, unless the
+            // mirror has a stand-in: that resync may then have been months ago.
             let reads_contents = match staying(&config.mirrors[&id], &going)[..] {
                 [last] => !self.fresh.contains(&(id, last)) || config.stand_ins.has_any_for(id),
                 _ => false,

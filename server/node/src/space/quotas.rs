@@ -411,8 +411,8 @@ impl SpaceTopic {
         Ok(())
     }
 
-    /// Whether a daemon has died with changes that the accounts lack, or some files are not yet
-    /// marked with their new project.
+    /// Whether the accounts may be wrong, after a daemon's end, a revert or `quota recount`, or
+    /// some files are not yet marked with their new project.
     async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
         let unsettled = fs.open_slots().await?;
         let config = self.base.config();
@@ -458,9 +458,9 @@ impl SpaceTopic {
         }
     }
 
-    /// Corrects the accounts by counting the files in a new snapshot. It does nothing unless a
-    /// daemon has ended with changes that the accounts may lack, and fails if the space runs out.
-    /// The caller deletes the snapshot.
+    /// Corrects the accounts by counting the files in a new snapshot. It does nothing unless the
+    /// quota file calls for a count, and fails if the space runs out. The caller deletes the
+    /// snapshot.
     async fn count(
         self: &Arc<Self>,
         id: FsId,
@@ -468,7 +468,8 @@ impl SpaceTopic {
         progress: Progress<'_>,
     ) -> Outcome<()> {
         let what = || "cannot count the files".to_owned();
-        // These incarnations of nodes may have changes that the accounts lack.
+        // The quota file lists each daemon that may have changes which the accounts lack. A revert
+        // or a recount adds an entry that counts as ended.
         let unsettled = fs.open_slots().await.context(what)?;
         let before = self.base.config();
         let had_ended = |incarnation| before.has_ended(incarnation);

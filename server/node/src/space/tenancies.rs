@@ -365,7 +365,7 @@ impl SpaceTopic {
         let text = format!(
             "another node has taken the directory of {user:?} in {fs_name}; changes there fail here"
         );
-        self.base.events.add(Kind::Lost, true, text);
+        self.base.events.warn(Kind::Lost, text);
     }
 
     /// Ends this node's tenancies for each of these terms that is over.

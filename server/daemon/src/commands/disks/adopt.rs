@@ -179,7 +179,7 @@ impl Commands {
         let halves = halves.map_err(|e| Failure::new(e.to_string()))?;
         if halves.is_out_of_step() {
             let text = open::out_of_step(&path.display().to_string(), &ssd);
-            self.node.events().add(Kind::Daemon, true, text);
+            self.node.events().warn(Kind::Daemon, text);
         }
         let device: Arc<dyn BlockDevice> = halves;
         Ok((device, new_ssd))
@@ -216,9 +216,8 @@ impl Commands {
                     );
                 }
 
-                self.node.events().add(
+                self.node.events().inform(
                     Kind::DiskRemoved,
-                    false,
                     format!("disk {name} has left the cluster and is closed"),
                 );
             }

@@ -125,7 +125,7 @@ impl Commands {
         let progress = |done, total| tell("moving the log and the tags", done, total);
         mirror.move_front(id, to, &progress).await.context(what)?;
         let event = format!("disk {text}");
-        self.node.events().add(Kind::Daemon, false, event);
+        self.node.events().inform(Kind::Daemon, event);
         Ok(text)
     }
 

@@ -186,7 +186,7 @@ impl Mounts {
                     "after a crash, {files} open file(s) in {dir} return EIO (in mappings: SIGBUS) \
                      until reopened; 'pulsar losses' says why"
                 );
-                self.events().add(Kind::Lost, true, text);
+                self.events().warn(Kind::Lost, text);
             }
             Err(e) => {
                 self.events().add_of_mount(

@@ -42,7 +42,7 @@ pub(crate) fn stopper(node: &Arc<Node>) -> StopDelegations {
             let text = "the kernel's NFS server exports Pulsar's files, so pulsard has set \
                         fs.leases-enable = 0 for this machine; its clients would miss the changes \
                         and the locks of other nodes otherwise";
-            node.events().add(Kind::Mount, false, text.to_owned());
+            node.events().inform(Kind::Mount, text.to_owned());
         }
         true
     })

@@ -44,7 +44,7 @@ async fn tell(node: Arc<Node>, fs: FsId, refusal: Refusal) {
                 path_of(&node, fs, ino).await,
                 program(pid, name),
             );
-            node.events().add(Kind::Mount, true, text);
+            node.events().warn(Kind::Mount, text);
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn reporter(node: &Arc<Node>, dir: &Path) -> OnSyncTrouble {
             ),
         };
         if let Some(node) = node.upgrade() {
-            node.events().add(Kind::Mount, true, text);
+            node.events().warn(Kind::Mount, text);
         }
     })
 }

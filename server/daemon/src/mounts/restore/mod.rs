@@ -38,7 +38,7 @@ impl Mounts {
     }
 
     pub(crate) fn note_failed_handover(&self, text: String) {
-        self.events().add(Kind::Mount, true, text.clone());
+        self.events().warn(Kind::Mount, text.clone());
         self.state.lock().handover_failures.push(text);
     }
 

@@ -70,7 +70,7 @@ impl<'a> RepairedFiles<'a> {
     fn add_events(&self, lines: Vec<String>) {
         for (number, line) in lines.into_iter().enumerate() {
             if number < EVENTS_MAX {
-                self.topic.base.events.add(Kind::Task, false, line);
+                self.topic.base.events.inform(Kind::Task, line);
             } else {
                 tracing::info!("{line}");
             }

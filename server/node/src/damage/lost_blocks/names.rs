@@ -55,12 +55,12 @@ impl DamageTopic {
     pub(super) async fn announce_lost_blocks(self: Arc<Self>, runs: Vec<LostRun>) {
         let files = self.damaged_files(&runs).await;
         for file in files.iter().take(ANNOUNCED_MAX) {
-            self.base.events.add(Kind::Lost, true, file.to_string());
+            self.base.events.warn(Kind::Lost, file.to_string());
         }
         if files.len() > ANNOUNCED_MAX {
             let more = files.len() - ANNOUNCED_MAX;
             let text = format!("{more} more files have blocks that are damaged on every copy");
-            self.base.events.add(Kind::Lost, true, text);
+            self.base.events.warn(Kind::Lost, text);
         }
     }
 }

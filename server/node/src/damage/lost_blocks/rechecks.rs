@@ -229,7 +229,7 @@ impl DamageTopic {
         for run in &runs {
             for step in steps(run.span) {
                 let is_intact = self.recheck_step(run, step, &mut recheck).await;
-                // A coarse run heals only from its start, so its first bad block ends the search.
+                // A coarse run heals only from its start, so its first bad step ends the search.
                 if run.is_coarse && !is_intact {
                     break;
                 }

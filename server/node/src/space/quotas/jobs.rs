@@ -18,7 +18,7 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) enum QuotaJob {
     /// Writes this node's changes to the accounts.
     Settle,
-    /// Makes the accounts exact after a crash.
+    /// Makes the accounts exact after a crash or a revert.
     Count,
     /// Removes the accounts of removed directories.
     Forget,
