@@ -557,10 +557,12 @@ impl Allocator {
     }
 
     fn is_usable(&self, id: RegionId, region: &Region) -> bool {
-        !region.closed
-            && self.spare(region) > 0
-            && !self.away.contains(&id.0)
-            && !self.withheld.contains(&id.0)
+        self.is_open(id, region) && self.spare(region) > 0
+    }
+
+    /// Whether this node may allocate in a region, if that has blocks to give.
+    fn is_open(&self, id: RegionId, region: &Region) -> bool {
+        !region.closed && !self.away.contains(&id.0) && !self.withheld.contains(&id.0)
     }
 
     /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their

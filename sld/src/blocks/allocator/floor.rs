@@ -108,7 +108,7 @@ impl Allocator {
         self.regions.iter().any(|(id, region)| {
             region.use_ == Use::Meta
                 && region.free.min(self.kept_of(region.blocks)) >= blocks
-                && self.is_usable(*id, region)
+                && self.is_open(*id, region)
         })
     }
 

@@ -349,8 +349,8 @@ fn some_region_keeps_the_low_floor() {
 
     lease(&mut allocator, 0, Use::Data);
     lease(&mut allocator, 1, Use::Meta);
-    assert_eq!(take_all(&mut allocator, Use::Data), REGION_BLOCKS);
     assert_eq!(take_all(&mut allocator, Use::Meta), REGION_BLOCKS - 16);
+    assert_eq!(take_all(&mut allocator, Use::Data), REGION_BLOCKS);
     let taken = [Goal::PromisedWrite, Goal::Removal]
         .map(|goal| allocator.for_goal(goal, |own| take_all(own, Use::Meta)));
     assert_eq!(taken, [0, 16]);
