@@ -65,6 +65,12 @@ impl Guest {
         (guest, record)
     }
 
+    /// Keeps its namespace alive. The kernel would give the numbers of that and of its file system
+    /// to the guest of another test, and a guest has no id that tells it from that one.
+    fn pin(&self) -> std::fs::File {
+        std::fs::File::open(format!("/proc/{}/ns/mnt", self.0.id())).unwrap()
+    }
+
     fn run(&mut self, line: &str) {
         writeln!(self.0.stdin.as_mut().unwrap(), "{line} || exit; echo").unwrap();
         assert_eq!(
@@ -87,7 +93,8 @@ impl Drop for Guest {
 #[ignore = "needs root"]
 fn the_fence_outlasts_an_unknown_container() {
     let (fake, one) = tenant();
-    let guest = Guest::of(&fake, &one);
+    let (guest, _) = Guest::of(&fake, &one);
+    let _namespace = guest.pin();
     fake.state().tenancies[0].1.is_held = false;
     assert_eq!(
         (heal(&one).len(), fake.state().tenancies[0].1.is_held),
@@ -105,6 +112,7 @@ fn the_fence_outlasts_an_unknown_container() {
 fn a_kill_reaches_later_processes() {
     let (fake, one) = tenant();
     let (mut guest, record) = Guest::of(&fake, &one);
+    let _namespace = guest.pin();
     let found = || containers::namespaces(std::slice::from_ref(&record)).unwrap();
     let container = found().remove(0);
     guest.run("(sleep 20 >/dev/null &)");
