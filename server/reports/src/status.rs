@@ -355,6 +355,9 @@ pub struct FsStatus {
     pub size_bytes: u64,
     /// Bytes in use, if this node knows.
     pub used_bytes: Option<u64>,
+    /// The space that it has taken from the pool, used or not. Like the others, it counts one copy.
+    #[serde(default)]
+    pub taken_bytes: Option<u64>,
     /// Whether it has taken its space at once. Otherwise it takes space from the pool as it fills.
     #[serde(default)]
     pub reserved: bool,

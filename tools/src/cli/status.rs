@@ -390,6 +390,7 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
             f.copies.to_string(),
             human(f.size_bytes),
             used,
+            f.taken_bytes.map_or("-".into(), human),
             state.into(),
             limit,
             reserve,
@@ -419,7 +420,7 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
     });
 
     let mut heads = vec![
-        "NAME", "COPIES", "SIZE", "USED", "STATE", "LIMIT", "RESERVED", "SPREAD",
+        "NAME", "COPIES", "SIZE", "USED", "TAKEN", "STATE", "LIMIT", "RESERVED", "SPREAD",
     ];
     if has_classes {
         heads.extend(["CLASS", "STRUCTURES"]);

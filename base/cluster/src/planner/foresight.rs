@@ -1,13 +1,13 @@
 //! Runs the planner ahead on a copy of the configuration. Commands and reports use that to say what
 //! will happen.
 
-use super::{next_change, next_repair};
-use crate::VecSet;
+use super::{HealingObstacle, next_change, next_repair};
 use crate::config::{
-    Applied, Class, ClassCommand, Command, Config, Drainee, Member, MemberState, Part, PoolCommand,
-    SoleCopyCommand,
+    Applied, Class, ClassCommand, Command, Config, Drainee, HealingSwitch, Member, MemberState,
+    Part, PoolCommand, SoleCopyCommand,
 };
 use crate::ids::{DiskId, Epoch, Incarnation, MirrorId, NodeId};
+use crate::{VecMap, VecSet};
 use std::cell::LazyCell;
 
 /// No plan needs more rounds than this for each mirror.
@@ -65,8 +65,8 @@ pub fn balanced(config: &Config) -> Config {
     run_ahead(config, next_change)
 }
 
-/// The configuration after a node is lost for good, and all repairs have ended. The file systems
-/// whose only current copies it has are gone with it.
+/// The configuration after an administrator has removed a dead node, and all repairs have ended.
+/// The file systems whose only current copies it has are gone with it.
 pub(super) fn without(config: &Config, node: NodeId) -> Config {
     let lost = config.only_on(|disk| config.node_of(disk) == Some(node));
     let lost: VecSet<_> = lost
@@ -80,11 +80,8 @@ pub(super) fn without(config: &Config, node: NodeId) -> Config {
 
     for node in config.nodes.values_mut() {
         node.voter = false;
-        node.recovered = node.changed;
     }
-    config.apply(&Command::NodesDown {
-        nodes: vec![(node, Incarnation(u64::MAX))],
-    });
+    declare_dead(&mut config, node);
     config.apply(&Command::NodeRemove {
         node,
         accept_loss: false,
@@ -92,13 +89,60 @@ pub(super) fn without(config: &Config, node: NodeId) -> Config {
     run_ahead(config, next_repair)
 }
 
-/// The work that the repairs leave undone, now and after the loss of one node.
+fn declare_dead(config: &mut Config, node: NodeId) {
+    for node in config.nodes.values_mut() {
+        node.recovered = node.changed;
+    }
+    config.apply(&Command::NodesDown {
+        nodes: vec![(node, Incarnation(u64::MAX))],
+    });
+}
+
+/// What the healing achieves by itself after the death of one node.
+pub(super) struct TrialHealing {
+    /// The mirrors that get no stand-in.
+    pub unhealed: VecMap<MirrorId, HealingObstacle>,
+    /// The parts that have such a mirror, or get a stand-in outside their class.
+    pub overflowing: VecSet<Part>,
+}
+
+/// Lets a node die, and asks the planner of the stand-ins, even if the healing is stopped.
+pub(super) fn try_healing(config: &Config, node: NodeId) -> TrialHealing {
+    let mut config = config.clone();
+    config.stand_ins.switch = HealingSwitch::On;
+    declare_dead(&mut config, node);
+    let mut absent = VecSet::from_iter(config.disks.keys().copied());
+    absent.retain(|disk| !config.serves(*disk));
+    let plan = config.plan_on_roomy_storage(&config.copies_on(&absent));
+
+    let mut mirrors = Vec::from_iter(plan.unhealed.keys().copied());
+    if let Some(command) = &plan.command {
+        config.apply(command);
+    }
+    for &(id, disk) in config.stand_ins.all() {
+        if !config.is_in_class(disk, config.wanted_class(id)) {
+            mirrors.push(id);
+        }
+    }
+
+    TrialHealing {
+        unhealed: plan.unhealed,
+        overflowing: mirrors
+            .iter()
+            .filter_map(|id| config.part_of(*id))
+            .collect(),
+    }
+}
+
+/// The work that the repairs leave undone now, and that the healing would after a node's death.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Healing {
     /// The parts with copies that cannot return to their class.
     pub misplaced: VecSet<Part>,
-    /// The nodes after whose loss the cluster could not make all copies again.
+    /// The nodes after whose loss some copies would get no stand-in.
     pub unhealable: Vec<NodeId>,
+    /// Those of them for which the other disks lack the space. The rest lack a node or a source.
+    pub lacking_space: Vec<NodeId>,
     /// The nodes after whose loss a class could not hold all the copies that it has now.
     pub overflows: VecSet<(Class, NodeId)>,
 }
@@ -106,28 +150,28 @@ pub struct Healing {
 /// Tries the loss of each node.
 pub fn healing(config: &Config) -> Healing {
     let config = mended(config);
-    let misplaced = config.misplaced_blocks();
     let mut healing = Healing::default();
-    healing.misplaced.extend(misplaced.keys().copied());
+    healing
+        .misplaced
+        .extend(config.misplaced_blocks().keys().copied());
 
     for &node in config.nodes.keys().filter(|id| config.has_copies(**id)) {
-        let after = without(&config, node);
-        if after.filesystems.len() < config.filesystems.len() || after.lacking().next().is_some() {
+        let trial = try_healing(&config, node);
+        if !trial.unhealed.is_empty() {
             healing.unhealable.push(node);
         }
+        if trial
+            .unhealed
+            .values()
+            .any(|why| *why == HealingObstacle::Pool)
+        {
+            healing.lacking_space.push(node);
+        }
 
-        let mut parts = Vec::from_iter(after.lacking().filter_map(|id| after.part_of(id)));
-        for fs in config.filesystems.keys() {
-            if !after.filesystems.contains_key(fs) {
-                parts.extend(config.parts_of(*fs));
-            }
-        }
-        for (part, blocks) in after.misplaced_blocks() {
-            if blocks > misplaced.get(&part).copied().unwrap_or(0) {
-                parts.push(part);
-            }
-        }
-        let classes = parts.into_iter().filter_map(|part| config.class_for(part));
+        let classes = trial
+            .overflowing
+            .iter()
+            .filter_map(|part| config.class_for(*part));
         healing.overflows.extend(classes.map(|class| (class, node)));
     }
     healing

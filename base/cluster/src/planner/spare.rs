@@ -1,7 +1,7 @@
 //! Finds the largest new file system that still leaves space to replace the copies of any one lost
 //! node.
 
-use super::foresight::without;
+use super::foresight::{try_healing, without};
 use super::{NewFs, creation};
 use crate::config::{Applied, Config, Sizing};
 use crate::ids::{FsId, REGION_BLOCKS};
@@ -60,10 +60,9 @@ impl Config {
                     .all(|mirror| after.mirrors[&mirror].fs != fs)
                 && !after.misplaced_blocks().contains_key(&fs.into())
         };
-        config
-            .nodes
-            .keys()
-            .all(|node| heals(without(&config, *node)))
+        let gets_stand_ins = |node| !try_healing(&config, node).overflowing.contains(&fs.into());
+        let mut nodes = config.nodes.keys();
+        nodes.all(|node| heals(without(&config, *node)) && gets_stand_ins(*node))
     }
 }
 

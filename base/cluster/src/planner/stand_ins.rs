@@ -112,6 +112,44 @@ pub fn stand_ins(
 }
 
 impl Config {
+    /// Whether some of the `overdue` copies get no stand-in only because the pool lacks the space.
+    #[must_use]
+    pub fn healing_lacks_space(&self, overdue: &VecSet<(MirrorId, DiskId)>) -> bool {
+        let is_pool = |why: &HealingObstacle| *why == HealingObstacle::Pool;
+        self.stand_ins.is_on()
+            && self
+                .plan_on_roomy_storage(overdue)
+                .unhealed
+                .values()
+                .any(is_pool)
+    }
+
+    /// Like [`stand_ins`], if each disk has all its space.
+    pub(super) fn plan_on_roomy_storage(
+        &self,
+        overdue: &VecSet<(MirrorId, DiskId)>,
+    ) -> StandInPlan {
+        let storage = Storage {
+            disks: self.disks.keys().copied().collect(),
+            free_blocks: None,
+        };
+        stand_ins(self, overdue, &[storage])
+    }
+
+    /// The copies on these disks.
+    #[must_use]
+    pub fn copies_on(&self, disks: &VecSet<DiskId>) -> VecSet<(MirrorId, DiskId)> {
+        let mut copies = VecSet::new();
+        for (id, mirror) in &self.mirrors {
+            let own = mirror
+                .members
+                .iter()
+                .filter(|copy| disks.contains(&copy.disk));
+            copies.extend(own.map(|copy| (*id, copy.disk)));
+        }
+        copies
+    }
+
     /// The mirrors that have too few copies beside their `overdue` ones.
     #[must_use]
     pub fn in_need_of_stand_ins(&self, overdue: &VecSet<(MirrorId, DiskId)>) -> Vec<MirrorId> {

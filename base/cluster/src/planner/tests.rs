@@ -380,7 +380,10 @@ fn a_fragmented_pool_drains_and_heals() {
             config = mended(&config);
         }
 
-        assert_eq!(healing(&config).unhealable, [], "seed {seed}");
+        for node in config.nodes.keys() {
+            let after = foresight::without(&config, *node);
+            assert_eq!(after.lacking().next(), None, "seed {seed}");
+        }
         let drain = Command::Pool(PoolCommand::Drain(Drainee::Node(NodeId(1)), true));
         assert_eq!(preview(&config, &drain).err(), None, "seed {seed}");
     }

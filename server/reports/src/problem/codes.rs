@@ -455,8 +455,19 @@ problem_codes! {
         without_quorum: WithoutQuorum::Dropped,
         meaning: "Some absent copies are overdue, but get no stand-in. Usually the other disks \
             [lack the space, or programs need it](../operate/healing.md#space).",
-        remedy: "Bring the disk or the node back, or replace it. Or add a disk, and the healing \
-            continues by itself.",
+        remedy: "Bring the disk or the node back, or replace it. Or add a disk or remove files, \
+            and the healing continues by itself.",
+    }
+    HealLacksRoom = "heal_lacks_room" {
+        topic: ProblemTopic::Redundancy,
+        severity: Severity::Ok,
+        is_announced_note: true,
+        without_quorum: WithoutQuorum::Dropped,
+        meaning: "A note, with an alert: if a node died, the other disks would [lack the \
+            space](../operate/healing.md#space) to stand in for all its copies. It names the file \
+            system that holds the most unused space.",
+        remedy: "Run `pulsar fs trim NAME`, remove files, or add disks. If the pool is meant to be \
+            this full, run `pulsar alert mute heal_lacks_room`.",
     }
     HealStopped = "heal_stopped" {
         topic: ProblemTopic::Redundancy,

@@ -90,6 +90,8 @@ struct BlindSpots {
     /// Those whose quotas and volumes are unknown.
     unread_quotas: Vec<String>,
     has_services: bool,
+    /// Whether the report says what the death of a node would cost. It does not during an absence.
+    has_outlook: bool,
 }
 
 impl BlindSpots {
@@ -100,6 +102,10 @@ impl BlindSpots {
         let unmeasured = filesystems.filter(|fs| fs.formatted && fs.used_bytes.is_none());
         let hides_services =
             |one: &Problem| one.is(ProblemCode::ServiceDown) && one.subject.service.is_none();
+        let is_whole = status
+            .healing
+            .as_ref()
+            .is_some_and(|healing| healing.absent.is_empty());
         BlindSpots {
             own_node: status.node.clone(),
             has_quorum: status.current,
@@ -107,6 +113,7 @@ impl BlindSpots {
             filesystems: unmeasured.map(|fs| fs.name.clone()).collect(),
             unread_quotas: status.unread_quotas.clone(),
             has_services: !status.problems.iter().any(hides_services),
+            has_outlook: status.can_heal_node.is_some() && is_whole,
         }
     }
 
@@ -144,7 +151,8 @@ impl BlindSpots {
         let needs_quotas = is_of_quotas || is_of_volumes && subject.nodes.is_empty();
         let may_have_it = |unread: &String| subject.fs.as_ref().is_none_or(|fs| fs == unread);
         let lacks_quotas = needs_quotas && self.unread_quotas.iter().any(may_have_it);
-        !lacks_node && !lacks_fs && !lacks_service && !lacks_quotas
+        let lacks_outlook = code == Some(ProblemCode::HealLacksRoom) && !self.has_outlook;
+        !lacks_node && !lacks_fs && !lacks_service && !lacks_quotas && !lacks_outlook
     }
 }
 

@@ -78,8 +78,8 @@ const MIRROR: PublicKeys =
 const COPY: PublicKeys = PublicKeys::plain("disk node state reachable stand_in");
 
 const FS: PublicKeys = PublicKeys::plain(
-    "name copies formatted size_bytes used_bytes reserved limit_bytes reserve_bytes spread \
-     class structures events shared_mappings portable_inodes",
+    "name copies formatted size_bytes used_bytes taken_bytes reserved limit_bytes reserve_bytes \
+     spread class structures events shared_mappings portable_inodes",
 )
 .with(&[Nested("snapshots", &SNAPSHOTS)]);
 

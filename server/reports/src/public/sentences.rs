@@ -50,6 +50,7 @@ const PUBLIC: &[ProblemCode] = &[
     ProblemCode::CopiesLacking,
     ProblemCode::Healing,
     ProblemCode::HealIncomplete,
+    ProblemCode::HealLacksRoom,
     ProblemCode::HealStopped,
     ProblemCode::MoveWaits,
     ProblemCode::CopiesChecking,

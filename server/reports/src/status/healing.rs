@@ -3,12 +3,15 @@
 //! Invariant: the problem of the absent disk or node stays as it is, also when the data is safe
 //! again.
 
-use super::{BLOCK, Facts, Problem, ProblemCode, Status, list};
+use super::{BLOCK, Facts, Problem, ProblemCode, Status, list, node_name};
 use crate::healing::{AbsentDisk, HealingStatus, Hindrance};
 use crate::size::human;
 use cluster::config::HealingSwitch;
-use cluster::{Config, DiskId, MirrorId, VecSet};
+use cluster::{Config, DiskId, FsId, MirrorId, VecSet};
 use std::collections::BTreeMap;
+
+/// A file system is named if it does not use this part of the space that it has taken.
+const UNUSED_PARTS: u64 = 10;
 
 pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
     if !status.current {
@@ -36,7 +39,76 @@ pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
             status.raise(problem);
         }
     }
+    // Beside an absent disk, the notes above tell what the healing really does.
+    if healing.absent.is_empty()
+        && let Some(note) = lack_of_room(config, facts)
+    {
+        status.raise(note);
+    }
     status.healing = Some(healing);
+}
+
+/// Warns that the death of a node could not be healed for lack of space.
+fn lack_of_room(config: &Config, facts: &Facts) -> Option<Problem> {
+    let nodes = &facts.healing.as_ref()?.lacking_space;
+    let names = Vec::from_iter(nodes.iter().map(|node| node_name(config, *node)));
+    if names.is_empty() {
+        return None;
+    }
+
+    let mut what = format!(
+        "the disks lack the room to heal a loss of node {}",
+        names.join(" or ")
+    );
+    let mut action = "remove files, or add disks ('pulsar disk add') or nodes".to_string();
+    if let Some(holder) = UnusedSpace::largest(config, facts) {
+        let name = &config.filesystems[&holder.fs].name;
+        let taken = human(holder.taken_bytes);
+        let used = human(holder.used_bytes);
+        what += &format!("; file system {name} has taken {taken} from the pool, and uses {used}");
+        action = format!("{}; otherwise {action}", holder.remedy(config));
+    }
+    Some(Problem::new(ProblemCode::HealLacksRoom, what, action))
+}
+
+/// A file system that has taken clearly more space than it uses.
+struct UnusedSpace {
+    fs: FsId,
+    taken_bytes: u64,
+    used_bytes: u64,
+}
+
+impl UnusedSpace {
+    /// The one whose unused space takes most of the disks.
+    fn largest(config: &Config, facts: &Facts) -> Option<UnusedSpace> {
+        let measured = config.filesystems.iter().filter_map(|(id, fs)| {
+            Some(UnusedSpace {
+                fs: *id,
+                taken_bytes: config.size_of(*id) * BLOCK,
+                used_bytes: facts.space.get(&fs.name)?.used_bytes,
+            })
+        });
+        let copies = |own: &UnusedSpace| u64::from(config.filesystems[&own.fs].copies);
+        measured
+            .filter(|own| own.unused_bytes() > own.taken_bytes / UNUSED_PARTS)
+            .max_by_key(|own| own.unused_bytes() * copies(own))
+    }
+
+    fn unused_bytes(&self) -> u64 {
+        self.taken_bytes.saturating_sub(self.used_bytes)
+    }
+
+    fn remedy(&self, config: &Config) -> String {
+        let name = &config.filesystems[&self.fs].name;
+        let trim = format!("'pulsar fs trim {name}'");
+        if config.limit_of(self.fs).is_none() {
+            format!("run 'pulsar fs set {name} limit=none' and {trim}")
+        } else if config.reserve_of(self.fs) * BLOCK > self.used_bytes {
+            format!("run 'pulsar fs set {name} reserve=none' and {trim}")
+        } else {
+            format!("run {trim}")
+        }
+    }
 }
 
 fn stopped(config: &Config) -> Problem {
@@ -98,9 +170,10 @@ fn of_absence(node: &str, disks: &[&AbsentDisk]) -> Option<Problem> {
 fn remedy(hindrance: Hindrance) -> Option<&'static str> {
     match hindrance {
         Hindrance::FullDisk => Some("solve no_room; the healing then continues by itself"),
-        Hindrance::Pool => {
-            Some("bring the absent copies back or replace them, or add disks ('pulsar disk add')")
-        }
+        Hindrance::Pool => Some(
+            "bring the absent copies back or replace them, add disks ('pulsar disk add'), or \
+                 remove files",
+        ),
         Hindrance::Storage => Some(
             "free some space below the disk files of the other nodes, or bring the absent copies \
              back or replace them",
@@ -141,7 +214,7 @@ pub(super) fn intact_parts(config: &Config, lost: &[MirrorId]) -> String {
 mod tests {
     use super::*;
     use crate::healing::{AbsenceReading, HealingFacts};
-    use crate::status::assess;
+    use crate::status::{SpaceUse, assess};
     use crate::testing::{facts, three, view};
     use cluster::{Command, NodeId};
 
@@ -179,6 +252,39 @@ mod tests {
         let mut all = [status.problems, status.notes].concat();
         all.retain(|one| one.code_name().starts_with("heal"));
         all
+    }
+
+    #[test]
+    fn lacking_room_names_the_unused_space() {
+        let notes_with = |lacking_space: Vec<NodeId>, used_bytes: u64| {
+            let mut facts = facts();
+            let outlook = facts.healing.as_mut().unwrap();
+            outlook.unhealable = vec![NodeId(2)];
+            outlook.lacking_space = lacking_space;
+            let space = SpaceUse {
+                size_bytes: 1 << 40,
+                used_bytes,
+                away_bytes: 0,
+            };
+            let config = three();
+            facts.space = [(config.filesystems[&FsId(1)].name.clone(), space)].into();
+            let mut notes = assess(&view(config), &facts).notes;
+            notes.retain(|note| note.is(ProblemCode::HealLacksRoom));
+            notes
+        };
+        assert_eq!(notes_with(Vec::new(), 1 << 20), []);
+
+        let empty = &notes_with(vec![NodeId(2)], 1 << 20)[0];
+        assert!(empty.what.contains("node n2; file system"), "{empty:?}");
+        assert!(
+            empty
+                .what
+                .ends_with("3.0 GiB from the pool, and uses 1.0 MiB")
+        );
+        assert!(empty.action.contains("fs trim"), "{empty:?}");
+
+        let full = &notes_with(vec![NodeId(2)], 3 << 30)[0];
+        assert!(full.what.ends_with("node n2") && !full.action.contains("fs trim"));
     }
 
     #[test]

@@ -149,6 +149,7 @@ pub(super) fn filesystems(config: &Config, facts: &Facts) -> Vec<FsStatus> {
             .get(&f.name)
             .map_or_else(|| size(f), |s| s.size_bytes),
         used_bytes: facts.space.get(&f.name).map(|s| s.used_bytes),
+        taken_bytes: Some(size(f)),
         snapshots: super::snapshots::summary(config, *id, &facts.now),
     };
     config.filesystems.iter().map(one).collect()

@@ -514,3 +514,38 @@ fn an_accepted_loss_blanks_sole_copies() {
     assert_eq!(config.suspects(scratch), sole);
     assert!(config.suspects(FS).is_empty() && mended(&config).is_at_rest());
 }
+
+#[test]
+fn the_outlook_agrees_with_the_healing() {
+    let mut config = pooled(&[59; 3]);
+    let mut answers = VecSet::new();
+    while grow(&mut config, FS) {
+        let outlook = healing(&config);
+        assert_eq!(outlook.lacking_space, outlook.unhealable);
+
+        let mut after = config.clone();
+        fail(&mut after, DEAD);
+        let lacks_space = after.healing_lacks_space(&absent(&after));
+        begin(&mut after);
+        let after = mended(&after);
+        let has_healed = after.mirrors.values().all(|m| after.is_complete(m));
+        assert_eq!(outlook.unhealable.contains(&NodeId(2)), !has_healed);
+        assert_eq!(lacks_space, !has_healed);
+        answers.insert(has_healed);
+    }
+    assert_eq!(answers.len(), 2);
+}
+
+#[test]
+fn two_nodes_lack_no_space_to_heal() {
+    let mut config = pooled(&[59; 2]);
+    fill(&mut config);
+    let outlook = healing(&config);
+    assert_eq!(
+        (outlook.unhealable.len(), outlook.lacking_space.len()),
+        (2, 0)
+    );
+
+    fail(&mut config, DEAD);
+    assert!(!config.healing_lacks_space(&absent(&config)));
+}
