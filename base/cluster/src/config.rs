@@ -28,6 +28,7 @@ use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 
+mod absentees;
 mod admission;
 mod areas;
 mod background;
@@ -41,6 +42,7 @@ mod filesystems;
 mod holes;
 mod inode_numbers;
 mod invariants;
+mod kept_copies;
 mod labels;
 mod lapses;
 mod legacy;
@@ -74,6 +76,7 @@ mod tenancies;
 mod time_of_day;
 mod timings;
 
+pub use absentees::Absentees;
 pub(crate) use areas::{AREA_REGIONS_MAX, free_space_on};
 pub use background::{Background, Priority};
 pub use classes::{Choice, Class, ClassCommand, Classes, DiskClass, Part, Purpose};
@@ -82,6 +85,7 @@ pub use drain::Drainee;
 pub use edits::{ReplicaEdit, ReplicaSettings, ScheduleEdit, SchedulePeriods};
 pub use events::EventPeriod;
 pub use inode_numbers::InodeNumbers;
+pub use kept_copies::KeptCopies;
 pub use labels::Placement;
 pub use lapses::{Lapse, Lapses};
 pub use level::Level;
@@ -209,6 +213,9 @@ pub struct Config {
     /// The settings of the healing, and the copies that it has made.
     #[serde(skip)]
     pub stand_ins: StandIns,
+    /// The absent copies of released mirrors, which a revert may want back.
+    #[serde(skip)]
+    pub kept_copies: KeptCopies,
 }
 
 /// The limits on the use of a join token.

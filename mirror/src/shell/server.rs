@@ -169,11 +169,8 @@ impl Server {
             let closed = {
                 let state = self.state.lock();
                 let config = &state.view.config;
-                let mut used = config
-                    .mirrors
-                    .values()
-                    .flat_map(|m| &m.members)
-                    .map(|m| m.disk);
+                let copies = config.mirrors.values().flat_map(|m| &m.members);
+                let mut used = copies.map(|m| m.disk).chain(config.kept_copies.disks());
                 used.find(|id| {
                     let here = config
                         .disks
@@ -827,8 +824,7 @@ type Notes = Vec<(Arc<Disk>, Incoming)>;
 impl State {
     /// Whether the adopted configuration still lists an area of a disk as vacated.
     fn is_waste(&self, disk: DiskId, area: &Waste) -> bool {
-        let info = self.view.config.disks.get(&disk);
-        info.is_some_and(|info| info.waste.contains(area))
+        self.view.config.waste_to_clear(disk).any(|own| own == area)
     }
 
     /// Records which copies start syncing. Their uncertain groups no longer matter, because

@@ -26,6 +26,7 @@ mod fronts;
 mod governor;
 mod growth;
 mod held_up;
+mod kept_copies;
 mod older;
 mod owners;
 mod pace;

@@ -7,7 +7,8 @@ use crate::api::ObjectId;
 use crate::blocks::allocator::Outcome;
 use crate::blocks::writeback::{Settled, Submission, Ticket};
 use crate::blocks::young::Young;
-use cluster::{BlockNo, MirrorId};
+use cluster::config::Life;
+use cluster::{BlockNo, Incarnation, MirrorId};
 use mirror::{Kind, MirrorError, Origin, Version};
 use parking_lot::MutexGuard;
 use std::collections::BTreeSet;
@@ -177,6 +178,13 @@ impl DiskShared {
             }
             Step::Vetted(_, Err(MirrorError::Fenced { .. } | MirrorError::Shutdown))
             | Step::Written(Err(MirrorError::Shutdown)) => return,
+            // The return must find these versions, or it would keep those that point to them.
+            Step::Vetted(_, Err(MirrorError::NoSuchBlock { block }))
+            | Step::Written(Err(MirrorError::NoSuchBlock { block }))
+                if self.was_trimmed_without(state.incarnation, block.mirror) =>
+            {
+                return;
+            }
             Step::Vetted(_, Err(error)) | Step::Written(Err(error)) => {
                 // The disks refuse the last writes to a deleted file system, and nobody misses
                 // them.
@@ -197,6 +205,14 @@ impl DiskShared {
             let settled = state.wb.acked(ticket);
             self.settle(state, settled);
         }
+    }
+
+    /// Whether a trim has taken a mirror, and the others have declared this incarnation dead.
+    fn was_trimmed_without(&self, incarnation: Incarnation, mirror: MirrorId) -> bool {
+        let config = self.config();
+        config.filesystems.contains_key(&self.fs)
+            && config.is_released(mirror)
+            && config.has_ended(Life(self.node.cluster.local(), incarnation))
     }
 
     /// Acts on versions that are durable or lost.

@@ -149,6 +149,9 @@ impl DiskShared {
             *span = (span.0.min(blocks.start), span.1.max(blocks.end()));
         }
 
+        // A released mirror has no counters, and the sets with versions there go in any case.
+        spans.retain(|_, (start, _)| !self.is_released(start.mirror));
+
         let mut counters = BTreeMap::new();
         for (start, end) in spans.into_values() {
             let tags = self

@@ -8,13 +8,15 @@
 //!   no node stores anything.
 //! - Every promise ends: if the coordinator does not end the revision, the node that has promised
 //!   does.
+//! - A node that is down gives no promise. If it returns, it drops its changes in the released
+//!   mirrors (`returning`).
 //!
 //! Excludes: the messages between the nodes, and the choice of the mirrors (both in `node`).
 
 use super::disk::{DiskShared, PulsarDisk};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
-use cluster::config::PoolCommand;
+use cluster::config::{Absentees, Level, PoolCommand};
 use cluster::{
     BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision, VecMap, VecSet,
 };
@@ -55,11 +57,15 @@ pub enum ReleaseError {
 type Promised = VecMap<NodeId, VecSet<MirrorId>>;
 
 impl PulsarDisk {
-    /// The mirrors that the file system could give back, as far as one copy of each knows.
+    /// The mirrors that the file system could give back, as far as one copy of each knows. The
+    /// `excused` disks need not serve.
     ///
     /// # Errors
     /// If the node stops.
-    pub fn empty_mirrors(&self) -> BoxFuture<'_, Result<VecSet<MirrorId>, DiskError>> {
+    pub fn empty_mirrors<'a>(
+        &'a self,
+        excused: &'a Absentees,
+    ) -> BoxFuture<'a, Result<VecSet<MirrorId>, DiskError>> {
         Box::pin(async move {
             let config = self.shared.config();
             let spaces = self.shared.spaces(&config, super::view::Scope::All).await?;
@@ -67,7 +73,7 @@ impl PulsarDisk {
                 .into_iter()
                 .filter(|(_, space)| space.free == space.blocks)
                 .map(|(mirror, _)| mirror);
-            Ok(config.releasable_of(self.shared.fs, &empty.collect()))
+            Ok(config.releasable_of(self.shared.fs, &empty.collect(), excused))
         })
     }
 
@@ -97,7 +103,9 @@ impl PulsarDisk {
             let disk = shared.clone();
             shared.node.spawn(async move {
                 let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(revision)).await;
-                disk.end_revision(revision, VecSet::new()).await;
+                let mirrors = VecSet::new();
+                disk.end_revision(revision, PoolCommand::Release { revision, mirrors })
+                    .await;
             });
         }
         Some(idle)
@@ -106,14 +114,15 @@ impl PulsarDisk {
     /// Gives those of the mirrors back to the pool that are empty, and returns them. The caller may
     /// drop the future at any time.
     ///
-    /// `ask` must call [`PulsarDisk::promise`] on all nodes, this one included, and return their
-    /// answers.
+    /// `ask` must call [`PulsarDisk::promise`] on all nodes that are up, this one included, and
+    /// return their answers. The `excused` nodes and disks may be absent.
     ///
     /// # Errors
     /// If the cluster cannot decide now. The caller can try again.
     pub fn release<'a>(
         &'a self,
         mirrors: &'a VecSet<MirrorId>,
+        excused: &'a Absentees,
         ask: &'a (dyn Fn(Promise) -> BoxFuture<'a, Promised> + Sync),
     ) -> BoxFuture<'a, Result<VecSet<MirrorId>, ReleaseError>> {
         Box::pin(async move {
@@ -129,14 +138,11 @@ impl PulsarDisk {
             let config = &view.config;
             let revision = view.config.revision();
 
-            if !(view.member
-                && view.recovered == Layer::Fs
-                && config.nodes.values().all(|node| node.up))
-            {
+            if !(view.member && view.recovered == Layer::Fs && has_enough_nodes(config, excused)) {
                 return Err(ReleaseError::NotReady);
             }
 
-            let mirrors = config.releasable_of(shared.fs, &mirrors);
+            let mirrors = config.releasable_of(shared.fs, &mirrors, excused);
             if mirrors.is_empty() {
                 return Ok(mirrors);
             }
@@ -150,8 +156,8 @@ impl PulsarDisk {
                 async move {
                     let answers = answers.await;
                     config
-                        .nodes
-                        .keys()
+                        .up()
+                        .iter()
                         .try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
                 }
             };
@@ -168,13 +174,31 @@ impl PulsarDisk {
                 () = shared.end_of(revision) => None,
                 proven = proof => proven,
             };
-            shared
-                .end_revision(revision, proven.clone().unwrap_or_default())
-                .await;
+            let command = release_in(config, proven.clone().unwrap_or_default());
+            shared.end_revision(revision, command).await;
             proven
                 .filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror)))
                 .ok_or(ReleaseError::Interrupted)
         })
+    }
+}
+
+/// Whether the nodes that are down may miss a release.
+fn has_enough_nodes(config: &Config, excused: &Absentees) -> bool {
+    // Window rc.4: when it returns, it keeps its changes in a released mirror.
+    if config.level < Level::GUARDS {
+        return config.has_nodes_except(&Absentees::default());
+    }
+    config.has_nodes_except(excused)
+}
+
+/// The command that releases mirrors in the revision of a configuration.
+fn release_in(config: &Config, mirrors: VecSet<MirrorId>) -> PoolCommand {
+    let revision = config.revision();
+    if mirrors.iter().all(|mirror| config.has_all_copies(*mirror)) {
+        PoolCommand::Release { revision, mirrors }
+    } else {
+        PoolCommand::ReleaseBesideAbsent { revision, mirrors }
     }
 }
 
@@ -221,15 +245,15 @@ impl DiskShared {
         }
     }
 
-    /// Leaves out mirrors with a single copy whose tags show blocks in use. No second bitmap would
-    /// reveal a damaged one there.
+    /// Leaves out mirrors with a single current copy whose tags show blocks in use. No second
+    /// bitmap would reveal a damaged one there.
     async fn without_tagged(&self, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
         let config = self.config();
         let mut untagged = mirrors.clone();
         for (id, mirror) in config
             .mirrors
             .iter()
-            .filter(|(id, mirror)| mirrors.contains(id) && mirror.members.len() == 1)
+            .filter(|(id, _)| mirrors.contains(id) && config.in_sync_disks(**id).len() == 1)
         {
             for first in (0..mirror.blocks).step_by(REGION_BLOCKS as usize) {
                 let tags = self
@@ -280,8 +304,8 @@ impl DiskShared {
     }
 
     /// Proposes a release until the revision has ended, for whatever reason.
-    async fn end_revision(&self, revision: Revision, mirrors: VecSet<MirrorId>) {
-        let release = Command::Pool(PoolCommand::Release { revision, mirrors });
+    async fn end_revision(&self, revision: Revision, release: PoolCommand) {
+        let release = Command::Pool(release);
         tokio::select! {
             biased;
             () = self.end_of(revision) => {}

@@ -2,8 +2,8 @@
 //! `docs/internals/protocol.md` explains the rule.
 //!
 //! The node keeps an unwritten change unless another node has used its object, or one that is tied
-//! to it. It keeps a lock unless another node has had a conflicting one, or has called the bytes
-//! free. Without proof it loses both.
+//! to it, or a trim has taken one of their mirrors. It keeps a lock unless another node has had a
+//! conflicting one, or has called the bytes free. Without proof it loses both.
 //!
 //! Invariants:
 //! - The node first takes its locks, tokens and regions again, and then asks. So no use falls
@@ -88,6 +88,9 @@ pub enum Forfeit {
     /// See `IDLE_MAX`.
     #[error("it could not take its files back in time")]
     Stalled,
+    /// The mirror looked empty to the others. That is no use, so no peer reports it.
+    #[error("the space of the changes has gone back to the pool")]
+    Trimmed,
 }
 
 /// The result of a return.
@@ -398,6 +401,12 @@ impl Returning<'_> {
             {
                 proof.forfeit(Forfeit::Snapshot, &sets);
             } else {
+                let is_trimmed = |set: &mut TiedSet| {
+                    set.mirrors.iter().any(|mirror| config.is_released(*mirror))
+                };
+                let trimmed = Vec::from_iter(sets.extract_if(.., is_trimmed));
+                proof.forfeit(Forfeit::Trimmed, &trimmed);
+
                 // A lock may have guarded any change, except in a directory that this node has had
                 // for itself.
                 if broken_locks

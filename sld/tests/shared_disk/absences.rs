@@ -3,13 +3,16 @@
 
 use crate::sleep::File;
 use crate::world::{REGION, World, change, create, inode, one, read, write};
-use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId};
+use cluster::config::{Absentees, PoolCommand};
+use cluster::{
+    BlockNo, BoxFuture, Command, Epoch, FsId, Incarnation, Instant, Layer, MirrorId, NodeId, VecSet,
+};
 use parking_lot::Mutex;
 use sld::absence::{Used, UsedAfter};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use sld::{
     AbsencePeers, After, Content, Disk, DiskError, FlushTarget, Forfeit, Granted, Locks, Mode,
-    ObjectId, Operation, Purpose, Return, Sld, Use, Write,
+    ObjectId, Operation, Promise, Purpose, ReleaseError, Return, Sld, Use, Write,
 };
 use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -821,4 +824,79 @@ async fn deaths_are_told_before_tokens_move() {
 
     scene.come_back().await;
     assert_eq!(deaths(), 1, "a return is no death");
+}
+
+impl Scene {
+    /// Gives the file system's empty mirrors back without the absent node, as a trim does.
+    async fn trim(&self) -> VecSet<MirrorId> {
+        let fs = FsId(1);
+        let limit = Command::Pool(PoolCommand::SetLimit(fs, None));
+        for command in [limit, Command::FsFormatted { fs }] {
+            self.world.group.apply(&command);
+        }
+
+        let disk = self.world.disk(2);
+        let excused = self.world.group.config().absentees();
+        let nobody = Absentees::default();
+        let ask = |promise: Promise| -> BoxFuture<'_, _> {
+            let answer = |n: u32| Some((NodeId(n), self.world.disk(n as usize).promise(&promise)?));
+            let answers = (2..=3).filter_map(answer).collect();
+            Box::pin(async { answers })
+        };
+        sleep(Duration::from_secs(1)).await;
+        let empty = disk.empty_mirrors(&excused).await.unwrap();
+        let refused = disk.release(&empty, &nobody, &ask).await;
+        assert_eq!(refused, Err(ReleaseError::NotReady));
+        disk.release(&empty, &excused, &ask).await.unwrap()
+    }
+
+    /// Creates an object in a mirror that the file system could give back.
+    async fn create_apart_from(&self, used: BlockNo) -> BlockNo {
+        let disk = self.world.disk(1);
+        loop {
+            let blocks = disk.alloc(Use::Data, None, REGION).await.unwrap();
+            let block = blocks.start;
+            if block.mirror != used.mirror && block.mirror != MirrorId(1) {
+                let _tokens = disk.adopt(inode(block));
+                disk.commit(one(write(inode(block), block, 7, vec![])))
+                    .unwrap();
+                return block;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trims_cost_the_changes_in_their_mirrors() {
+    let scene = Scene::new(12).await;
+    let files @ [pointing, apart] = scene.files().await;
+    let new = scene.create_apart_from(pointing).await;
+    let pointer = write(inode(pointing), pointing, 7, vec![After::Block(new)]);
+    scene.commit(one(pointer)).await;
+    change(&scene.world.disk(1), apart, 7).await;
+
+    scene.depart().await;
+    assert!(scene.trim().await.contains(&new.mirror));
+    assert_eq!(scene.come_back().await, report(1, 2, &[Forfeit::Trimmed]));
+    assert!(scene.world.n(1).told.lost.lock().contains(&inode(new)));
+    assert_eq!(scene.numbers(files).await, [0, 7]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn groups_in_flight_go_with_their_mirror() {
+    let scene = Scene::new(13).await;
+    let [pointing] = scene.files().await;
+    let new = scene.create_apart_from(pointing).await;
+    let pointer = write(inode(pointing), pointing, 7, vec![After::Block(new)]);
+    scene.commit(one(pointer)).await;
+
+    scene.world.store.silence(Some(new.mirror));
+    let disk = scene.world.disk(1);
+    tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
+    sleep(Duration::from_millis(100)).await;
+    scene.depart().await;
+    scene.world.store.silence(None);
+    assert!(scene.trim().await.contains(&new.mirror));
+    assert_eq!(scene.come_back().await, report(0, 2, &[Forfeit::Trimmed]));
+    assert_eq!(scene.numbers([pointing]).await, [0]);
 }

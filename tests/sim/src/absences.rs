@@ -8,7 +8,7 @@
 
 use super::jobs::{Change, Holder, Shell, Verdict, Writer};
 use super::snapshots::{self, within};
-use super::world::World;
+use super::world::{FS_NAME, World};
 use cluster::config::Snapshot;
 use oracle::op::{Fallocate, Op, errno, pattern};
 use std::sync::Arc;
@@ -20,6 +20,12 @@ use tokio::time::{sleep, timeout};
 const COURTESY: Duration = Duration::from_secs(62);
 /// The size of a write that must wait for the disks several times.
 const LONG: u32 = 1_500_000;
+const RESERVE_REGION: Op = Op::Fallocate {
+    slot: 0,
+    what: Fallocate::Allocate,
+    offset: 0,
+    len: mirror::REGION_BLOCKS as u64 * cluster::BLOCK_SIZE as u64,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Twist {
@@ -49,6 +55,8 @@ enum Twist {
     Fill,
     /// The node's machine was reverted.
     Revert,
+    /// The node's new blocks lie in a mirror that looks empty, and the others trim.
+    Trim,
 }
 
 const TWISTS: [(Twist, &str); 16] = [
@@ -81,6 +89,7 @@ struct Round<'a> {
     holders: Vec<Holder>,
     verdict: Verdict,
     long_write: Option<JoinHandle<Result<(), String>>>,
+    reservation: Option<JoinHandle<()>>,
     snapshot: Option<Snapshot>,
 }
 
@@ -98,6 +107,12 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             .until("all copies are in sync", World::in_sync)
             .await?;
         let (twist, label) = TWISTS[world.rng.below(TWISTS.len() as u64) as usize];
+        let (twist, label) = match twist {
+            Twist::None | Twist::Fill if step % 2 == 1 && world.is_pooled() => {
+                (Twist::Trim, "trim during an absence")
+            }
+            _ => (twist, label),
+        };
         let first = world.rng.below(world.len() as u64) as usize;
         let nodes = world.len();
         let absent = if twist == Twist::Pair {
@@ -124,6 +139,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             holders,
             verdict,
             long_write: None,
+            reservation: None,
             snapshot: None,
         };
 
@@ -238,6 +254,10 @@ impl Round<'_> {
     async fn depart(&mut self) -> Result<(), String> {
         let node = self.absent[0];
         let id = self.world.id(self.absent[0]);
+        let mut reserving = None;
+        if self.twist == Twist::Trim {
+            reserving = Some(self.lease_empty_region().await?);
+        }
         for writer in &mut self.writers {
             writer.work().await?;
         }
@@ -292,6 +312,13 @@ impl Round<'_> {
         for node in self.absent.clone() {
             self.world.isolate(node);
         }
+        if let Some(mut shell) = reserving {
+            // The node still has its lease, but its groups no longer reach the others.
+            self.reservation = Some(tokio::spawn(async move {
+                let _ = shell.run(&RESERVE_REGION).await;
+                shell.close().await;
+            }));
+        }
         if self.twist == Twist::Pair {
             // One of them may have been a member after the other's death, and may still be absent
             // at the other's return.
@@ -300,6 +327,27 @@ impl Round<'_> {
             return Ok(());
         }
         self.world.declared_dead(node).await
+    }
+
+    /// Lets the node lease a further region, and leave it empty. Returns a shell with an open file.
+    async fn lease_empty_region(&mut self) -> Result<Shell, String> {
+        let node = self.absent[0];
+        self.world.extend().await?;
+        let mut shell = self.shell(node);
+        shell.open("f").await?;
+        // The file system may lack the space.
+        let _ = shell.run(&RESERVE_REGION).await?;
+        shell.close().await;
+        shell.must(Op::Unlink { path: "f".into() }).await?;
+        self.world
+            .fs(node)
+            .ok_or("the node is down")?
+            .free_removed()
+            .await;
+
+        shell.open("f").await?;
+        self.sync(node).await?;
+        Ok(shell)
     }
 
     /// Lets the node in, but keeps the answers about its files from it.
@@ -401,6 +449,13 @@ impl Round<'_> {
                 self.weaken(Verdict::MustDropAll);
             }
             Twist::Fill => self.fill().await?,
+            Twist::Trim => {
+                sleep(COURTESY).await;
+                self.weaken(Verdict::MayLoseSpace);
+                let node = self.world.node(self.peer).ok_or("the peer is down")?;
+                let trim = within("a trim", node.space.fs_trim(FS_NAME, false)).await?;
+                trim.map_err(|failure| failure.to_string())?;
+            }
             _ => self.pause(3000).await,
         }
 
@@ -530,6 +585,15 @@ impl Round<'_> {
             within("a deletion", snapshots::delete(&node, [snapshot.number])).await??;
         }
 
+        if let Some(reservation) = self.reservation.take() {
+            within("a reservation", reservation)
+                .await?
+                .map_err(|e| e.to_string())?;
+            self.world.check_files().await?;
+            self.shell(self.peer)
+                .must(Op::Unlink { path: "f".into() })
+                .await?;
+        }
         if self.twist == Twist::Fill {
             self.world.check_files().await?;
             self.shell(self.peer)

@@ -151,7 +151,7 @@ fn a_lone_stream_uses_two_peers() {
         sleep(Duration::from_secs(30)).await;
         let empty = super::stack::disk_of(&world.node(0).expect("a node"))
             .expect("a disk")
-            .empty_mirrors()
+            .empty_mirrors(&cluster::config::Absentees::default())
             .await?;
         assert_eq!(
             empty.len() + 1,

@@ -66,6 +66,10 @@ impl Taps {
                     "return that keeps and drops",
                     usize::from(report.kept > 0 && report.dropped > 0),
                 ),
+                (
+                    "return after a trim",
+                    usize::from(report.why.contains(&sld::Forfeit::Trimmed)),
+                ),
                 ("changed file kept", report.kept),
                 ("changed file dropped", report.dropped),
                 ("lock kept", report.kept_locks),

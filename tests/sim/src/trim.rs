@@ -2,6 +2,7 @@
 //! programs use them.
 
 use super::world::FS_NAME;
+use cluster::config::Absentees;
 use cluster::testing::Rng;
 use node::Node;
 use sld::{Promise, PulsarDisk};
@@ -54,8 +55,9 @@ async fn trim_alone(node: &Node, disk: &PulsarDisk) {
         answers
     };
 
-    let empty = disk.empty_mirrors().await.unwrap_or_default();
+    let excused = Absentees::default();
+    let empty = disk.empty_mirrors(&excused).await.unwrap_or_default();
     let _ = disk
-        .release(&empty, &|promise| Box::pin(answer(promise)))
+        .release(&empty, &excused, &|promise| Box::pin(answer(promise)))
         .await;
 }

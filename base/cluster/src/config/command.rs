@@ -324,6 +324,7 @@ impl Config {
         self.settle_classes();
         self.settle_lost_blocks();
         self.settle_stand_ins();
+        self.settle_kept_copies();
         self.forget_removed_tenants();
         applied
     }

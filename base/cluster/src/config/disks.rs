@@ -110,8 +110,10 @@ impl Config {
         }
 
         disk.health = DiskHealth::Good;
+        let node = disk.node;
+        self.revive_wanted_mirrors();
         self.epoch = self.epoch.next();
-        if let Some(node) = self.nodes.get_mut(&disk.node) {
+        if let Some(node) = self.nodes.get_mut(&node) {
             // Rejects late reports of a resync from before the disk was missing.
             node.changed = self.epoch;
         }

@@ -12,6 +12,7 @@ impl Config {
         self.assert_nodes();
         self.assert_filesystems();
         self.assert_placement();
+        self.assert_kept_copies();
         assert!(self.tokens.len() <= TOKENS_MAX);
     }
 

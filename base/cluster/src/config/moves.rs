@@ -258,6 +258,12 @@ impl Config {
 
     /// Declares the outdated copy on `disk` to be the current one.
     pub(super) fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
+        self.continue_with(mirror, disk);
+        self.revive_kept_mirrors(mirror, disk);
+    }
+
+    /// Like `promote`, but leaves the other mirrors of the file system alone.
+    pub(super) fn continue_with(&mut self, mirror: MirrorId, disk: DiskId) {
         self.note_revert(mirror, self.epoch.next());
         self.note_takeover(mirror, disk);
         self.note_suspect(mirror);

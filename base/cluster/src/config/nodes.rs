@@ -119,6 +119,7 @@ impl Config {
         {
             other.addr = vacated;
         }
+        self.revive_wanted_mirrors();
         self.epoch = next;
         self.wake_copies();
         Ok(Applied::Ok)

@@ -2,14 +2,15 @@
 //! as it fills.
 //!
 //! Invariants:
-//! - A pooled file system never has more space than its limit, rounded up to a region.
+//! - A pooled file system never has more space than its limit, rounded up to a region. Only a
+//!   revert can bring more back (`kept_copies`).
 //! - It can grow while nodes are down. Copies on those nodes begin as stale.
 //!
 //! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`),
 //! shrinking (`release`).
 
 use super::{
-    Applied, Config, DiskHealth, Drainee, FsInfo, Level, PlanStep, RetentionCommand,
+    Absentees, Applied, Config, DiskHealth, Drainee, FsInfo, Level, PlanStep, RetentionCommand,
     SnapshotCommand, refuse,
 };
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
@@ -159,6 +160,15 @@ pub enum PoolCommand {
     /// is the revision for which all nodes have promised to have no mount of it. It needs
     /// [`Level::GUARDS`].
     SwitchInodeNumbers(FsId, Revision),
+    /// Like `Release`, but does without the absent nodes and disks. Their copies are kept. It needs
+    /// [`Level::GUARDS`], from which on a node that returns drops its changes in these mirrors.
+    ReleaseBesideAbsent {
+        /// The revision for which all nodes that are up have promised not to use the mirrors.
+        revision: Revision,
+        /// The mirrors. The command skips those that are not [`Config::releasable_without`] all
+        /// absentees.
+        mirrors: VecSet<MirrorId>,
+    },
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -277,7 +287,12 @@ impl Config {
             }
             PoolCommand::StopBalance(stop) => self.pool.is_stopped = *stop,
 
-            PoolCommand::Release { revision, mirrors } => self.release(*revision, mirrors),
+            PoolCommand::Release { revision, mirrors } => {
+                self.release(*revision, mirrors, &Absentees::default());
+            }
+            PoolCommand::ReleaseBesideAbsent { revision, mirrors } => {
+                self.release_beside_absent(*revision, mirrors)?;
+            }
             PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
 
             PoolCommand::Repaired(fs, began) => self.note_repaired(*fs, *began),

@@ -64,6 +64,7 @@ impl Config {
 
         let own = self.disks.iter().filter(|(_, disk)| disk.node == id);
         let disks: VecSet<DiskId> = own.map(|(disk, _)| *disk).collect();
+        self.kept_copies.give_up_on(&disks);
         for disk in &disks {
             self.clear_free_space(*disk);
         }

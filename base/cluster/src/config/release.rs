@@ -4,10 +4,12 @@
 //! - A file system keeps its first mirror, which has the superblock, and its reserve.
 //! - A release takes effect only in the revision for which the nodes have given their promises, and
 //!   it ends that revision.
+//! - A mirror with an absent copy goes only if its file system is beyond doubt. That copy is kept
+//!   (`kept_copies`).
 //!
 //! Excludes: the proof that a mirror is empty (`sld`), and the time of a release (`node`).
 
-use super::{Config, MemberState};
+use super::{Absentees, Applied, Config, Level, refuse};
 use crate::VecSet;
 use crate::ids::{FsId, MirrorId, Revision};
 
@@ -16,17 +18,20 @@ impl Config {
     /// confirm that.
     #[must_use]
     pub fn releasable(&self, fs: FsId) -> VecSet<MirrorId> {
+        self.releasable_without(fs, &Absentees::default())
+    }
+
+    /// Like [`Config::releasable`], but the copies on the `excused` disks need not confirm it.
+    #[must_use]
+    pub fn releasable_without(&self, fs: FsId, excused: &Absentees) -> VecSet<MirrorId> {
+        let may_excuse = self.level >= Level::GUARDS && self.is_beyond_doubt(fs);
+        let nobody = Absentees::default();
+        let excused = if may_excuse { excused } else { &nobody };
+
         let info = self.filesystems.get(&fs).filter(|info| info.formatted);
         let surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
-        let is_settled = |id: &MirrorId| {
-            let mut copies = self
-                .mirrors
-                .get(id)
-                .into_iter()
-                .flat_map(|mirror| &mirror.members);
-            !self.has_reverted(*id)
-                && copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
-        };
+        let is_settled =
+            |id: &MirrorId| !self.has_reverted(*id) && self.has_copies_except(*id, excused);
 
         let fits = |id: &MirrorId| self.blocks_in(&[*id].into()) <= surplus;
         info.into_iter()
@@ -40,7 +45,12 @@ impl Config {
 
     /// Selects the newest of these mirrors that a file system can give back together.
     #[must_use]
-    pub fn releasable_of(&self, fs: FsId, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
+    pub fn releasable_of(
+        &self,
+        fs: FsId,
+        mirrors: &VecSet<MirrorId>,
+        excused: &Absentees,
+    ) -> VecSet<MirrorId> {
         let mut surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
         let fits = |id: &MirrorId| {
             surplus
@@ -48,7 +58,7 @@ impl Config {
                 .map(|left| surplus = left)
                 .is_some()
         };
-        (&self.releasable(fs) & mirrors)
+        (&self.releasable_without(fs, excused) & mirrors)
             .into_iter()
             .rev()
             .filter(fits)
@@ -73,18 +83,13 @@ impl Config {
 
     /// Whether any node is zeroing the area of a former copy.
     pub(crate) fn is_zeroing(&self) -> bool {
-        self.disks
-            .iter()
-            .any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty())
+        self.disks.keys().any(|disk| self.is_clearing(*disk))
     }
 
     /// The end of a message about a lack of space, if more space will soon be free.
     pub(crate) fn zeroing_advice(&self) -> String {
-        let areas = self
-            .disks
-            .iter()
-            .filter(|(id, _)| self.serves(**id))
-            .flat_map(|(_, disk)| &disk.waste);
+        let serving = self.disks.keys().filter(|disk| self.serves(**disk));
+        let areas = serving.flat_map(|disk| self.waste_to_clear(*disk));
         match areas.map(|area| u64::from(area.blocks) / 256).sum::<u64>() {
             0 => String::new(),
             mib => format!(
@@ -93,7 +98,26 @@ impl Config {
         }
     }
 
-    pub(super) fn release(&mut self, revision: Revision, mirrors: &VecSet<MirrorId>) {
+    pub(super) fn release_beside_absent(
+        &mut self,
+        revision: Revision,
+        mirrors: &VecSet<MirrorId>,
+    ) -> Result<(), Applied> {
+        if self.level < Level::GUARDS {
+            return Err(refuse(
+                "not all nodes have reported a version that trims beside absent members yet",
+            ));
+        }
+        self.release(revision, mirrors, &self.absentees());
+        Ok(())
+    }
+
+    pub(super) fn release(
+        &mut self,
+        revision: Revision,
+        mirrors: &VecSet<MirrorId>,
+        excused: &Absentees,
+    ) {
         if revision != self.revision() {
             return;
         }
@@ -101,12 +125,15 @@ impl Config {
         let gone: Vec<MirrorId> = self
             .filesystems
             .keys()
-            .flat_map(|fs| self.releasable_of(*fs, mirrors))
+            .flat_map(|fs| self.releasable_of(*fs, mirrors, excused))
             .collect();
         for fs in self.filesystems.values_mut() {
             fs.mirrors.retain(|mirror| !gone.contains(mirror));
         }
 
+        for id in &gone {
+            self.keep_older_copies(*id);
+        }
         self.discard(gone);
         self.revise();
         self.retire_empty();

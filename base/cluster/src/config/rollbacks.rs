@@ -254,7 +254,7 @@ impl Config {
         }
 
         for mirror in Vec::from_iter(self.mirrors.keys().copied()) {
-            if self.has_all_writes(mirror, found) {
+            if self.has_all_writes(&self.in_sync_disks(mirror), found) {
                 for (disk, rollback) in found {
                     let since = self.resync_start(*disk, rollback);
                     self.outdate(mirror, *disk, since);
@@ -263,6 +263,7 @@ impl Config {
                 self.revert_to_best(mirror, found);
             }
         }
+        self.doubt_proofs(comparison);
     }
 
     /// Whether an in-sync partner of a rolled-back disk may have copied its old contents.
@@ -299,8 +300,7 @@ impl Config {
 
     /// Whether an in-sync copy of a mirror has lost nothing. A copy that is away counts, because
     /// the mirror waits for it, and its return begins the next comparison.
-    fn has_all_writes(&self, mirror: MirrorId, found: &Found) -> bool {
-        let in_sync = self.in_sync_disks(mirror);
+    fn has_all_writes(&self, in_sync: &[DiskId], found: &Found) -> bool {
         let may_share_a_gap = |disk: DiskId| {
             let mut sources = in_sync.iter().filter_map(|source| found.get(source));
             sources.any(|past| self.may_share_gap(disk, past))
@@ -308,6 +308,12 @@ impl Config {
         in_sync
             .iter()
             .any(|disk| !found.contains_key(disk) && !may_share_a_gap(*disk))
+    }
+
+    /// Whether all these copies of a mirror lack writes, and have served like that.
+    pub(super) fn have_served_as_images(&self, copies: &[DiskId], found: &Found) -> bool {
+        let mut findings = copies.iter().filter_map(|disk| found.get(disk));
+        findings.any(Rollback::is_late) && !self.has_all_writes(copies, found)
     }
 
     /// Continues a mirror with its latest copy, and holds those that may be later still.
@@ -355,7 +361,10 @@ impl Config {
         match found.get(&best) {
             Some(own) => self.note_survivor(mirror, best, own),
             None if in_sync.contains(&best) => self.note_survivor(mirror, best, rollback),
-            None => self.note_takeover(mirror, best),
+            None => {
+                self.note_takeover(mirror, best);
+                self.revive_kept_mirrors(mirror, best);
+            }
         }
         self.revert_to(mirror, best);
     }
@@ -439,6 +448,8 @@ impl Config {
         let mirrors = VecSet::from_iter(ahead.iter().map(|(mirror, _)| *mirror));
         let mut has_chosen = false;
         let mut is_unfilled = false;
+        // A side that takes over wants its mirrors anew.
+        self.kept_copies.want_nothing_of(fs);
 
         for mirror in mirrors {
             let in_sync = self.in_sync_disks(mirror);
@@ -458,6 +469,7 @@ impl Config {
                 self.note_revert(mirror, self.epoch.next());
                 self.note_takeover(mirror, kept);
                 self.revert_to(mirror, kept);
+                self.revive_kept_mirrors(mirror, kept);
             } else if self.has_unfilled_side(mirror) {
                 is_unfilled = true;
                 continue;

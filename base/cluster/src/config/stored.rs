@@ -36,6 +36,7 @@ const LAPSES: u32 = 44;
 const LIMIT_KINDS: u32 = 47;
 const SHARED_MAPPINGS: u32 = 48;
 const INODE_NUMBERS: u32 = 49;
+const KEPT_COPIES: u32 = 54;
 
 /// Decodes the next value, and advances `rest`.
 pub(super) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -93,6 +94,9 @@ impl Config {
         }
         if self.stand_ins != super::StandIns::default() {
             tagged.insert(STAND_INS, postcard::to_vec(&self.stand_ins)?);
+        }
+        if self.kept_copies != super::KeptCopies::default() {
+            tagged.insert(KEPT_COPIES, postcard::to_vec(&self.kept_copies)?);
         }
         if self.background != super::Background::default() {
             tagged.insert(BACKGROUND, postcard::to_vec(&self.background)?);
@@ -210,6 +214,7 @@ impl Config {
             OLDER_COPIES => self.older_copies = postcard::from_bytes(section)?,
             LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(section)?,
             STAND_INS => self.stand_ins = postcard::from_bytes(section)?,
+            KEPT_COPIES => self.kept_copies = postcard::from_bytes(section)?,
             BACKGROUND => self.background = postcard::from_bytes(section)?,
             CLASSES => self.classes = postcard::from_bytes(section)?,
             RETENTION => self.retention = postcard::from_bytes(section)?,

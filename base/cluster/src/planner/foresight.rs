@@ -6,7 +6,7 @@ use crate::config::{
     Applied, Class, ClassCommand, Command, Config, Drainee, HealingSwitch, Member, MemberState,
     Part, PoolCommand, SoleCopyCommand,
 };
-use crate::ids::{DiskId, Epoch, Incarnation, MirrorId, NodeId};
+use crate::ids::{Epoch, Incarnation, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cell::LazyCell;
 
@@ -29,17 +29,7 @@ pub(super) fn finish_work(config: &mut Config) {
         epoch: config.epoch,
     });
 
-    let serving: Vec<DiskId> = config
-        .disks
-        .keys()
-        .copied()
-        .filter(|disk| config.serves(*disk))
-        .collect();
-    for disk in &serving {
-        if let Some(info) = config.disks.get_mut(disk) {
-            info.waste.clear();
-        }
-    }
+    config.assume_cleared();
 }
 
 fn run_ahead(mut config: Config, next: fn(&Config) -> Option<Command>) -> Config {
@@ -111,9 +101,7 @@ pub(super) fn try_healing(config: &Config, node: NodeId) -> TrialHealing {
     let mut config = config.clone();
     config.stand_ins.switch = HealingSwitch::On;
     declare_dead(&mut config, node);
-    let mut absent = VecSet::from_iter(config.disks.keys().copied());
-    absent.retain(|disk| !config.serves(*disk));
-    let plan = config.plan_on_roomy_storage(&config.copies_on(&absent));
+    let plan = config.plan_on_roomy_storage(&config.copies_on(&config.absentees().disks));
 
     let mut mirrors = Vec::from_iter(plan.unhealed.keys().copied());
     if let Some(command) = &plan.command {

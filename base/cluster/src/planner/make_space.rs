@@ -84,6 +84,14 @@ impl Draft {
             }
         }
 
+        // No node is clearing now, so all waste stays for a while.
+        for (id, disk) in &self.config.disks {
+            for area in &disk.waste {
+                let regions = area.base / REGION..(area.base + u64::from(area.blocks)) / REGION;
+                areas.entry(*id).or_default().push((regions, None));
+            }
+        }
+
         areas
     }
 

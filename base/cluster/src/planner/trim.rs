@@ -23,9 +23,7 @@ impl Config {
         }
 
         let mut soon = self.clone();
-        for (_, disk) in soon.disks.iter_mut().filter(|(id, _)| self.serves(**id)) {
-            disk.waste.clear();
-        }
+        soon.assume_cleared();
         for (id, going) in &self.placement.moves {
             if self.will_end(*id, *going)
                 && let Some(mirror) = soon.mirrors.get_mut(id)
@@ -79,9 +77,10 @@ impl Config {
 
         // Flash must not wait for the zeroing of a rotating disk.
         let class = self.class_for(part);
-        let is_class_zeroing = self.disks.iter().any(|(id, disk)| {
-            self.serves(*id) && self.is_in_class(*id, class) && !disk.waste.is_empty()
-        });
+        let is_class_zeroing = self
+            .disks
+            .keys()
+            .any(|disk| self.is_clearing(*disk) && self.is_in_class(*disk, class));
         if !is_class_zeroing || part.purpose == Purpose::Structures {
             return false;
         }

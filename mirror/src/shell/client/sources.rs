@@ -135,6 +135,9 @@ pub(crate) fn facts(view: &View) -> Facts {
         });
 
     let mirrors = config.mirrors.keys().map(|id| (*id, targets(view, *id)));
+    // A kept copy remembers the numbers of this writer's groups. If its mirror comes back, they
+    // must go on from there, or the copy would take new groups for complete ones.
+    let kept = config.kept_copies.mirrors().map(|id| (id, Vec::new()));
     let mut reverts = VecMap::new();
     for (fs, info) in &config.filesystems {
         let revert = config.last_revert(*fs);
@@ -147,7 +150,7 @@ pub(crate) fn facts(view: &View) -> Facts {
         epoch: view.epoch(),
         writer,
         ready: view.recovered >= Layer::Mirror,
-        mirrors: mirrors.collect(),
+        mirrors: mirrors.chain(kept).collect(),
         reverts,
     }
 }

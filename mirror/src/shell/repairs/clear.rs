@@ -4,6 +4,7 @@
 //! Invariants:
 //! - Nothing is cleared that a new copy may have written: the server queues each piece only while
 //!   the configuration lists the area.
+//! - A copy that the configuration keeps for a revert is not cleared.
 //! - An area is reported as cleared only after that is durable.
 //! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are
 //!   skipped.
@@ -29,12 +30,7 @@ pub(crate) async fn clear(client: &Client) {
     loop {
         let config = views.borrow_and_update().config.clone();
         for (id, disk) in client.server.disks() {
-            for area in config
-                .disks
-                .get(&id)
-                .into_iter()
-                .flat_map(|info| &info.waste)
-            {
+            for area in config.waste_to_clear(id) {
                 clear_and_report(client, id, &disk, area).await;
             }
         }
@@ -73,13 +69,8 @@ async fn clear_and_report(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &
 /// Whether the newest configuration still lists an area.
 fn is_waste(client: &Client, disk: DiskId, area: &Waste) -> bool {
     client.server.adopt();
-    client
-        .server
-        .view()
-        .config
-        .disks
-        .get(&disk)
-        .is_some_and(|d| d.waste.contains(area))
+    let view = client.server.view();
+    view.config.waste_to_clear(disk).any(|own| own == area)
 }
 
 /// Returns `None` if the caller must try again.

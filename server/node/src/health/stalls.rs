@@ -372,11 +372,7 @@ impl HealthTopic {
             add(Waiter::Resync, Awaited::Copies(*mirror), steps.sum());
         }
 
-        let has_waste = |disk| {
-            let info = view.config.disks.get(&disk);
-            view.config.serves(disk) && info.is_some_and(|info| !info.waste.is_empty())
-        };
-        if disks.iter().any(|disk| has_waste(disk.disk)) {
+        if disks.iter().any(|disk| view.config.is_clearing(disk.disk)) {
             add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
         }
 

@@ -18,6 +18,7 @@ pub(super) mod storage;
 use crate::redundancy::RedundancyTopic;
 use crate::redundancy::healing::absences::Absences;
 use crate::redundancy::healing::giving_way::StorageReliefs;
+use cluster::config::Absentees;
 use cluster::{Config, Incarnation, Layer, NodeId, VecMap, planner};
 use parking_lot::Mutex;
 use reports::healing::{HealingFacts, StorageFacts, storages};
@@ -71,6 +72,26 @@ impl RedundancyTopic {
             absences: self.healer.absences.lock().readings(),
             storages: storages.filter(|_| !is_replacing),
         }
+    }
+
+    /// The nodes and disks that have been absent for longer than the wait of the healing, even if
+    /// that is stopped. Upkeep does not wait for them.
+    pub(crate) fn overdue(&self, config: &Config) -> Absentees {
+        self.healer.absences.lock().overdue_members(config)
+    }
+
+    /// All absent disks, and the nodes that are down and unlikely to be back in a moment.
+    pub(crate) fn absent_beyond_courtesy(&self, config: &Config) -> Absentees {
+        let courtesy = sld::absence::COURTESY_TIME.min(config.stand_ins.wait());
+        let mut absent = config.absentees();
+        absent.nodes = &absent.nodes & &self.healer.absences.lock().down_for(courtesy);
+        absent
+    }
+
+    /// Whether overdue copies get no stand-ins, because the pool lacks the space.
+    pub(crate) fn healing_lacks_space(&self, config: &Config) -> bool {
+        let overdue = self.healer.absences.lock().overdue(config);
+        config.healing_lacks_space(&overdue)
     }
 
     /// Counts the absences until the node stops.

@@ -1,12 +1,16 @@
 //! Gives empty mirrors back to the pool: regularly, for `fs trim`, and for a lower limit.
 //!
+//! Invariant: a trim does without an absent node or disk only for `fs trim`, or if that member is
+//! overdue and the healing lacks space. The node may have unwritten changes in an empty mirror, and
+//! a revert may want the mirror back.
+//!
 //! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps
 //! (`cluster`).
 
 use crate::base::find_fs;
 use crate::base::questions::PromiseReply;
 use crate::space::SpaceTopic;
-use cluster::config::Config;
+use cluster::config::{Absentees, Config, Level};
 use cluster::ids::REGION_BLOCKS;
 use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId, VecMap, VecSet};
 use failure::{Context, Outcome, bail};
@@ -33,6 +37,19 @@ fn name_of(config: &Config, fs: FsId) -> &str {
     config.filesystems.get(&fs).map_or("?", |info| &info.name)
 }
 
+/// The end of the report of a trim that does without some members.
+fn describe_costs(config: &Config, excused: &Absentees) -> String {
+    let mut text = String::new();
+    for node in &excused.nodes {
+        let name = config.node_name(*node);
+        text += &format!("; node {name} is down, and loses its unwritten changes in that space");
+    }
+    if !config.copies_on(&excused.disks).is_empty() {
+        text += "; absent disks keep their part of it, so 'df' can show less until they are back";
+    }
+    text
+}
+
 impl SpaceTopic {
     async fn collect_promises(&self, promise: Promise) -> VecMap<NodeId, Mirrors> {
         let config = self.base.config();
@@ -50,14 +67,21 @@ impl SpaceTopic {
     }
 
     /// Releases those of the mirrors that are empty. Returns the number of their blocks.
-    async fn release(&self, fs: FsId, mirrors: &Mirrors) -> Result<u64, ReleaseError> {
+    async fn release(
+        &self,
+        fs: FsId,
+        mirrors: &Mirrors,
+        excused: &Absentees,
+    ) -> Result<u64, ReleaseError> {
         let before = self.base.config();
         let blocks = before.blocks_in(
             &self
                 .base
                 .sld()
                 .disk(fs)
-                .release(mirrors, &|promise| Box::pin(self.collect_promises(promise)))
+                .release(mirrors, excused, &|promise| {
+                    Box::pin(self.collect_promises(promise))
+                })
                 .await?,
         );
         if blocks > 0 {
@@ -72,31 +96,45 @@ impl SpaceTopic {
         Ok(blocks)
     }
 
-    /// Trims the pooled file systems until the node stops. The node with the lowest id does this
-    /// for the cluster.
+    /// The absent members for which the regular trim does not wait.
+    fn excused(&self, config: &Config) -> Absentees {
+        if self.redundancy.healing_lacks_space(config) {
+            self.redundancy.overdue(config)
+        } else {
+            Absentees::default()
+        }
+    }
+
+    /// Trims the pooled file systems until the node stops. Of the nodes that are up, the one with
+    /// the lowest id does this for the cluster.
     pub(crate) async fn trim_regularly(self: Arc<Self>) {
         let mut earlier = Mirrors::new();
         loop {
             tokio::time::sleep(SEARCH_INTERVAL).await;
             let config = self.base.config();
             let before = std::mem::take(&mut earlier);
-            let is_mine = config.nodes.keys().next() == Some(&self.base.cluster().local());
-            if !(is_mine && config.nodes.values().all(|node| node.up)) {
+            if config.up().first() != Some(&self.base.cluster().local()) {
+                continue;
+            }
+            let excused = self.excused(&config);
+            if !config.has_nodes_except(&excused) {
                 continue;
             }
 
-            for fs in
-                config.filesystems.keys().copied().filter(|fs| {
-                    !self.damage.keeps_remains(*fs) && !config.releasable(*fs).is_empty()
-                })
-            {
-                let Ok(empty) = self.base.sld().disk(fs).empty_mirrors().await else {
+            for &fs in config.filesystems.keys() {
+                let excused = config.excusable_for_trim(fs, &excused);
+                if self.damage.keeps_remains(fs)
+                    || config.releasable_without(fs, &excused).is_empty()
+                {
+                    continue;
+                }
+                let Ok(empty) = self.base.sld().disk(fs).empty_mirrors(&excused).await else {
                     continue;
                 };
                 let mirrors = self.base.config().dispensable(fs, &empty & &before);
                 earlier.extend(empty);
                 if !mirrors.is_empty()
-                    && let Err(error) = self.release(fs, &mirrors).await
+                    && let Err(error) = self.release(fs, &mirrors, &excused).await
                 {
                     tracing::info!("the trim of {} must wait: {error}", name_of(&config, fs));
                 }
@@ -105,12 +143,16 @@ impl SpaceTopic {
     }
 
     /// Releases all empty mirrors of a pooled file system. Returns the number of their blocks.
-    async fn trim(&self, fs: FsId, dry_run: bool) -> Outcome<u64> {
+    async fn trim(&self, fs: FsId, excused: &Absentees, dry_run: bool) -> Outcome<u64> {
         self.base.until_member().await?;
         let config = self.base.config();
         let what = format!("cannot trim {}", name_of(&config, fs));
-        if let Some(down) = config.nodes.values().find(|node| !node.up) {
-            bail!("{what}: node {} is down; start it, or remove it", down.name);
+        if let Some(down) = (&config.absentees().nodes - &excused.nodes).first() {
+            let down = config.node_name(*down);
+            bail!(
+                "{what}: node {down} is down; start it, or remove it. 'pulsar fs trim' waits for it only \
+                 during the first minute"
+            );
         }
 
         self.finish_removals().await;
@@ -120,13 +162,13 @@ impl SpaceTopic {
                 .base
                 .sld()
                 .disk(fs)
-                .empty_mirrors()
+                .empty_mirrors(excused)
                 .await
                 .context(|| what.clone())?;
             if dry_run {
                 return Ok(self.base.config().blocks_in(&empty));
             }
-            match self.release(fs, &empty).await {
+            match self.release(fs, &empty, excused).await {
                 Ok(blocks) => return Ok(blocks),
                 Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
                 Err(error) => bail!("{what}: {error}; see 'pulsar status', and try again"),
@@ -154,10 +196,18 @@ impl SpaceTopic {
             );
         }
 
-        let blocks = self.trim(fs, dry_run).await?;
+        let config = self.base.config();
+        // Window rc.4: it can do without no absent member.
+        let excused = if config.level >= Level::GUARDS {
+            config.excusable_for_trim(fs, &self.redundancy.absent_beyond_courtesy(&config))
+        } else {
+            Absentees::default()
+        };
+        let blocks = self.trim(fs, &excused, dry_run).await?;
         let size = shown(self.base.config().size_of(fs));
         let reserve = self.base.config().reserve_of(fs);
         let given = shown(blocks);
+        let caveat = describe_costs(&config, &excused);
         Ok(match blocks {
             0 if reserve > 0 => format!(
                 "file system {name} keeps its {size}, with a reserve of {}",
@@ -168,11 +218,13 @@ impl SpaceTopic {
                  copy to update"
             ),
             _ if dry_run => {
-                format!("file system {name} would give {given} of its {size} back to the pool")
+                format!(
+                    "file system {name} would give {given} of its {size} back to the pool{caveat}"
+                )
             }
             _ => format!(
                 "file system {name} gave {given} back to the pool, and keeps {size}; recent \
-                 removals can free more"
+                 removals can free more{caveat}"
             ),
         })
     }
@@ -201,7 +253,7 @@ impl SpaceTopic {
             );
         }
 
-        let blocks = self.trim(fs, dry_run).await?;
+        let blocks = self.trim(fs, &Absentees::default(), dry_run).await?;
         let kept = self
             .base
             .config()

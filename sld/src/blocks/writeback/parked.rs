@@ -10,7 +10,7 @@ use super::ties::SetId;
 use super::{FlushId, Settled, Submission, Ticket, Version, VersionId, WriteBack};
 use crate::api::{Content, Extent, ObjectId, WriteClass};
 use crate::tokens::message::{region_of, region_of_object};
-use cluster::BlockNo;
+use cluster::{BlockNo, MirrorId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Dirty objects that stay or go together.
@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct TiedSet {
     /// The objects with versions.
     pub objects: BTreeSet<ObjectId>,
+    /// The mirrors in which the versions write or free blocks.
+    pub mirrors: BTreeSet<MirrorId>,
     /// The regions of their new blocks. These look free to the other nodes.
     pub allocates_in: BTreeSet<ObjectId>,
     /// The inodes whose frees have reached the disks. Another node may have given such a number to
@@ -101,6 +103,7 @@ impl WriteBack {
             let set = sets.entry(self.ties.set_of(v.object)).or_default();
             let object = self.objects.get(&v.object);
             set.objects.insert(v.object);
+            set.mirrors.insert(v.block.mirror);
             if is_new(v.extent()) {
                 set.allocates_in.insert(region_of(v.block));
             }

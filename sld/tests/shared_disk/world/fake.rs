@@ -457,6 +457,15 @@ impl Mirrors for FakeMirrors {
         Box::pin(std::future::ready(Ok(true)))
     }
 
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        let s = self.store.0.lock();
+        let size = s.sizes.get(&first.mirror).copied().unwrap_or(0);
+        let end = BlockNo::new(first.mirror, size).max(first);
+        let mut rest = s.blocks.range(first..end);
+        let used = rest.find(|(_, block)| block.tag.kind != mirror::Kind::Free);
+        Box::pin(std::future::ready(used.map_or(end, |(block, _)| *block)))
+    }
+
     fn region_free(
         &self,
         mirror: MirrorId,

@@ -45,6 +45,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::Config.classes",
     "cluster::Config.drains",
     "cluster::Config.events",
+    "cluster::Config.kept_copies",
     "cluster::Config.level",
     "cluster::Config.lost_blocks",
     "cluster::Config.older_copies",

@@ -2,7 +2,8 @@
 //! The other modes rarely get that far, because their absences are short and their pools empty.
 //!
 //! The rules:
-//! - A program gets the space that `df` has shown, unless a node fails meanwhile.
+//! - A program gets the space that `df` has shown, unless a node fails meanwhile, or a trim leaves
+//!   places to an absent one.
 //! - Each call ends once the nodes are back, and each synced file survives.
 
 use crate::stack::disk_of;
@@ -94,6 +95,8 @@ async fn fill_pool(world: &mut World, writer: &Writer) -> Result<(), String> {
     sleep(Duration::from_secs(2)).await;
     let node = world.node(world.len() - 1).ok_or("the writer is down")?;
     let disk = disk_of(&node).ok_or("no file system")?;
+    let kept_copies = || node.config().kept_copies.clone();
+    let kept_before = kept_copies();
     let usage = disk.usage().await.map_err(|e| format!("df: {e}"))?;
     let bytes = usage.free * FILL_PERCENT / 100 * BLOCK_SIZE as u64;
 
@@ -111,9 +114,12 @@ async fn fill_pool(world: &mut World, writer: &Writer) -> Result<(), String> {
     faulted?;
 
     world.cover("pool filled");
+    let may_have_shrunk = has_fault || kept_copies() != kept_before;
     match filled {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(FsError::NoSpace | FsError::Disk(sld::DiskError::NoSpace))) if has_fault => Ok(()),
+        Ok(Err(FsError::NoSpace | FsError::Disk(sld::DiskError::NoSpace))) if may_have_shrunk => {
+            Ok(())
+        }
         Ok(Err(error)) => Err(format!("df has offered over {bytes} bytes: {error}")),
         Err(_) => Err("a program that fills the pool does not end".into()),
     }

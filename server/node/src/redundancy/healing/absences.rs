@@ -9,8 +9,8 @@
 //! - The absences of a copy add up until it is in sync again. So a disk that keeps dropping out
 //!   before it has caught up gets its stand-ins too.
 
-use cluster::config::MemberState;
-use cluster::{Config, DiskId, MirrorId, VecMap, VecSet};
+use cluster::config::{Absentees, MemberState};
+use cluster::{Config, DiskId, MirrorId, NodeId, VecMap, VecSet};
 use reports::healing::AbsenceReading;
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ pub(crate) struct Absences {
     running: VecMap<DiskId, Duration>,
     /// The length of the ended absences from which a copy has not caught up yet.
     earlier: VecMap<(MirrorId, DiskId), Duration>,
+    /// For how long each node has been down. A node whose disk is dead may only be rebooting.
+    down: VecMap<NodeId, Duration>,
 }
 
 impl Absences {
@@ -46,15 +48,21 @@ impl Absences {
                 self.running.insert(disk, time);
             }
         }
+
+        let down = config.absentees().nodes;
+        self.down.retain(|node, _| down.contains(node));
+        for node in down {
+            self.down.entry(node).or_default();
+        }
     }
 
-    /// Whether some disk is absent.
+    /// Whether some disk or node is absent.
     pub(crate) fn is_running(&self) -> bool {
-        !self.running.is_empty()
+        !self.running.is_empty() || !self.down.is_empty()
     }
 
     pub(crate) fn advance(&mut self, passed: Duration) {
-        for time in self.running.values_mut() {
+        for time in self.running.values_mut().chain(self.down.values_mut()) {
             *time = time.saturating_add(passed);
         }
     }
@@ -80,6 +88,22 @@ impl Absences {
             });
         }
         readings
+    }
+
+    /// The disks and nodes whose present absence has outlasted the wait.
+    pub(crate) fn overdue_members(&self, config: &Config) -> Absentees {
+        let is_long =
+            |time: Option<&Duration>| time.is_some_and(|time| *time >= config.stand_ins.wait());
+        let mut overdue = config.absentees();
+        overdue.nodes.retain(|node| is_long(self.down.get(node)));
+        overdue.disks.retain(|disk| is_long(self.running.get(disk)));
+        overdue
+    }
+
+    /// The nodes that have been down for at least this time.
+    pub(crate) fn down_for(&self, time: Duration) -> VecSet<NodeId> {
+        let long = self.down.iter().filter(|(_, down)| **down >= time);
+        long.map(|(node, _)| *node).collect()
     }
 
     /// The absent copies whose wait is over.
@@ -164,6 +188,23 @@ mod tests {
         restarted.absences.catch_up(&readings);
         assert!(restarted.after(&GOES, 9).is_empty());
         assert_eq!(restarted.after(&GOES, 1), [1, 2]);
+    }
+
+    #[test]
+    fn a_reboot_makes_no_node_overdue() {
+        let mut watcher = Watcher::new();
+        let overdue = |watcher: &Watcher| watcher.absences.overdue_members(&watcher.config);
+        watcher.after(&GOES, 59);
+        assert_eq!(overdue(&watcher), Absentees::default());
+
+        let nodes = vec![(NodeId(2), cluster::Incarnation(1))];
+        let down = Command::NodesDown { nodes };
+        watcher.after(&down, 59);
+        assert_eq!(overdue(&watcher).disks, [DISK].into());
+        assert!(overdue(&watcher).nodes.is_empty());
+
+        watcher.after(&down, 1);
+        assert_eq!(overdue(&watcher), watcher.config.absentees());
     }
 
     #[test]

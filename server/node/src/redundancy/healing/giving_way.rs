@@ -117,5 +117,5 @@ fn reclaim_unfinished(config: &Config, disk: DiskId) -> Option<Command> {
 /// Whether a disk is about to drop stand-ins, or clears the areas of former copies.
 fn is_vacating(config: &Config, disk: DiskId) -> bool {
     let going = config.stand_ins_on_their_way_out();
-    going.iter().any(|(_, own)| *own == disk) || !config.disks[&disk].waste.is_empty()
+    going.iter().any(|(_, own)| *own == disk) || config.is_clearing(disk)
 }

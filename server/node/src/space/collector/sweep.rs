@@ -1,11 +1,12 @@
 //! Runs the collector by itself after a node has died or restarted, or a copy has been stale.
 //!
-//! Each node sweeps the mirrors whose first copy it has, batch by batch, with long pauses. The
-//! state directory keeps its position. So a sweep reaches the end even if nodes restart more often
-//! than it takes.
+//! Each node sweeps the mirrors whose first current copy it has, batch by batch, with long pauses.
+//! The state directory keeps its position. So a sweep reaches the end even if nodes restart more
+//! often than it takes.
 //!
 //! Invariants:
-//! - It works only while all copies of the file system are in sync and reachable.
+//! - It works only while each copy of the file system is current, or has been absent for longer
+//!   than the wait of the healing.
 //! - After an accepted loss, it waits for the repair and for `pulsar losses ack`.
 //! - It holds the collector's token for one batch at a time. So a command's run or a repair takes
 //!   precedence.
@@ -13,9 +14,10 @@
 use crate::base::task_locks::TASK;
 use crate::base::{Lives, lives_of};
 use crate::space::SpaceTopic;
-use cluster::config::Config;
+use cluster::config::{Absentees, Config};
 use cluster::shell::pace::{Pace, Share};
 use cluster::{BlockNo, Epoch, FsId, NodeId, VecMap};
+use cluster::{DiskId, VecSet};
 use failure::{Context, Outcome};
 use fs::upkeep::gc::{GcOptions, GcReport};
 use reports::events::Kind;
@@ -42,6 +44,9 @@ const SKIPPED_MAX: u64 = 1000;
 struct Sweep {
     /// The nodes when the sweep began.
     lives: Lives,
+    /// The disks that were absent at that time. With others, the nodes share the mirrors anew.
+    #[serde(default)]
+    absent_disks: VecSet<DiskId>,
     /// The epoch of the last revert at that time.
     #[serde(default)]
     revert: Epoch,
@@ -55,6 +60,27 @@ struct Sweep {
     skipped: u64,
 }
 
+/// What decides whether a file system needs another sweep.
+#[derive(Debug, Default)]
+struct Circumstances {
+    lives: Lives,
+    absent_disks: VecSet<DiskId>,
+    /// The epoch of the last revert.
+    revert: Epoch,
+    has_stale_copy: bool,
+}
+
+impl Circumstances {
+    fn of(config: &Config, fs: FsId) -> Circumstances {
+        Circumstances {
+            lives: lives_of(config),
+            absent_disks: config.absentees().disks,
+            revert: config.last_revert(fs).epoch,
+            has_stale_copy: config.has_older_copy(fs),
+        }
+    }
+}
+
 impl Sweep {
     /// Adds a batch. Ends the sweep if it finds much damage.
     fn add(&mut self, batch: &GcReport) {
@@ -66,13 +92,18 @@ impl Sweep {
 
     /// Begins again if the sweep has ended, and blocks may have leaked since it began. A revert
     /// undoes its work, so it then begins again at once.
-    fn renew(&mut self, lives: &Lives, revert: Epoch) {
-        let may_have_leaked = self.lives != *lives || self.has_seen_stale_copy;
+    fn renew(&mut self, now: &Circumstances) {
+        // A sweep spares these leaks until the stale copy has caught up, which can take weeks.
+        let has_caught_up = self.has_seen_stale_copy && !now.has_stale_copy;
+        let has_other_members = self.lives != now.lives || self.absent_disks != now.absent_disks;
+        let may_have_leaked = has_other_members || has_caught_up;
         let is_due = self.position.is_none() && may_have_leaked;
-        if is_due || self.revert < revert {
+        if is_due || self.revert < now.revert {
             *self = Sweep {
-                lives: lives.clone(),
-                revert,
+                lives: now.lives.clone(),
+                absent_disks: now.absent_disks.clone(),
+                revert: now.revert,
+                has_seen_stale_copy: now.has_stale_copy,
                 position: Some(BlockNo::default()),
                 ..Sweep::default()
             };
@@ -109,9 +140,9 @@ impl Sweep {
     }
 }
 
-fn has_all_copies(config: &Config, fs: FsId) -> bool {
+fn has_copies_except(config: &Config, fs: FsId, overdue: &Absentees) -> bool {
     let mut mirrors = config.mirrors.iter().filter(|(_, mirror)| mirror.fs == fs);
-    mirrors.all(|(id, _)| config.has_all_copies(*id))
+    mirrors.all(|(id, _)| config.has_copies_except(*id, overdue))
 }
 
 /// The first block at or after `from` that a node must sweep.
@@ -121,8 +152,9 @@ fn share_from(config: &Config, fs: FsId, node: NodeId, from: BlockNo) -> Option<
         .range(from.mirror..)
         .find_map(|(id, mirror)| {
             let start = from.max(BlockNo::new(*id, 0));
+            let first = mirror.members.iter().find(|copy| config.is_current(copy))?;
             (mirror.fs == fs
-                && config.node_of(mirror.members.first()?.disk) == Some(node)
+                && config.node_of(first.disk) == Some(node)
                 && start.index < mirror.blocks)
                 .then_some(start)
         })
@@ -205,11 +237,12 @@ pub(crate) async fn run(topic: Arc<SpaceTopic>, quiet: Duration) {
             sweep.has_seen_stale_copy |= config.has_older_copy(*id);
         }
 
+        let overdue = topic.redundancy.overdue(&config);
         let mut is_idle = true;
         for (id, info) in config
             .filesystems
             .iter()
-            .filter(|(id, info)| info.formatted && has_all_copies(&config, **id))
+            .filter(|(id, info)| info.formatted && has_copies_except(&config, **id, &overdue))
         {
             if changed.elapsed() < quiet || !topic.base.cluster().lease_valid() {
                 break;
@@ -219,7 +252,7 @@ pub(crate) async fn run(topic: Arc<SpaceTopic>, quiet: Duration) {
             }
 
             let sweep = sweeps.entry(*id).or_default();
-            sweep.renew(&lives, config.last_revert(*id).epoch);
+            sweep.renew(&Circumstances::of(&config, *id));
             let Some(position) = sweep.position else {
                 continue;
             };
@@ -242,12 +275,15 @@ pub(crate) async fn run(topic: Arc<SpaceTopic>, quiet: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster::Command;
     use cluster::Incarnation;
     use cluster::MirrorId;
 
     #[test]
     fn each_mirror_has_one_sweeping_node() {
-        let config = reports::testing::three();
+        let mut config = reports::testing::three();
+        config.apply(&Command::DiskFault { disk: DiskId(2) });
+        config.nodes.remove(&NodeId(2));
         for (id, mirror) in &config.mirrors {
             let start = BlockNo::new(*id, 5);
             assert_eq!(
@@ -263,10 +299,13 @@ mod tests {
 
     #[test]
     fn restarts_never_reset_a_running_sweep() {
-        let lives = |incarnation| Lives::from([(NodeId(1), Incarnation(incarnation))]);
+        let lives = |incarnation| Circumstances {
+            lives: Lives::from([(NodeId(1), Incarnation(incarnation))]),
+            ..Circumstances::default()
+        };
         let mut sweep = Sweep::default();
         let next = Some(BlockNo::new(MirrorId(1), 7));
-        sweep.renew(&lives(1), Epoch(0));
+        sweep.renew(&lives(1));
         sweep.add(&GcReport {
             next,
             ..GcReport::default()
@@ -275,7 +314,7 @@ mod tests {
         let mut sweep: Sweep =
             serde_json::from_slice(&serde_json::to_vec(&sweep).unwrap()).unwrap();
         for expected in [next, Some(BlockNo::default()), None] {
-            sweep.renew(&lives(2), Epoch(0));
+            sweep.renew(&lives(2));
             assert_eq!(sweep.position, expected);
             sweep.add(&GcReport::default());
         }
@@ -287,9 +326,40 @@ mod tests {
         let mut sweep = Sweep::default();
         for expected in [Some(BlockNo::default()), middle] {
             sweep.position = middle;
-            sweep.renew(&Lives::new(), Epoch(9));
+            sweep.renew(&Circumstances {
+                revert: Epoch(9),
+                ..Circumstances::default()
+            });
             assert_eq!(sweep.position, expected);
         }
+    }
+
+    #[test]
+    fn a_dead_disk_causes_two_sweeps() {
+        let mut config = reports::testing::three();
+        let mut sweep = Sweep::default();
+        let mut count_sweeps = |config: &Config| {
+            let begins = |_: &u32| {
+                sweep.renew(&Circumstances::of(config, FsId(1)));
+                sweep.position.take().is_some()
+            };
+            (0..5).filter(begins).count()
+        };
+        assert_eq!(count_sweeps(&config), 1);
+
+        let disk = DiskId(2);
+        config.apply(&Command::Recovered {
+            epoch: config.epoch,
+        });
+        config.apply(&Command::DiskFault { disk });
+        assert!(!has_copies_except(&config, FsId(1), &Absentees::default()));
+        assert!(has_copies_except(&config, FsId(1), &config.absentees()));
+        assert_eq!(count_sweeps(&config), 1);
+
+        for mirror in config.mirrors.values_mut() {
+            mirror.members.retain(|copy| copy.disk != disk);
+        }
+        assert_eq!(count_sweeps(&config), 1);
     }
 
     #[test]

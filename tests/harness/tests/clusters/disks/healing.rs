@@ -44,14 +44,16 @@ fn kill_disk(cluster: &RealCluster, node: usize) {
     });
 }
 
-/// Waits until each mirror of `dev` has two current copies.
+/// Whether each mirror of `dev` has two current copies.
+fn is_healed(status: &Value) -> bool {
+    let is_current = |copy: &&Value| copy["state"] == "in_sync" && copy["reachable"] == true;
+    let mut mirrors = list(&status["mirrors"]).iter().filter(|m| m["fs"] == "dev");
+    mirrors.all(|mirror| list(&mirror["copies"]).iter().filter(is_current).count() >= 2)
+}
+
 #[track_caller]
 fn wait_healed(cluster: &RealCluster) {
-    let is_current = |copy: &&Value| copy["state"] == "in_sync" && copy["reachable"] == true;
-    cluster.wait_status(1, "all has healed", SOON, |status| {
-        let mut mirrors = list(&status["mirrors"]).iter().filter(|m| m["fs"] == "dev");
-        mirrors.all(|mirror| list(&mirror["copies"]).iter().filter(is_current).count() >= 2)
-    });
+    cluster.wait_status(1, "all has healed", SOON, is_healed);
 }
 
 fn replace_disk(cluster: &RealCluster, node: usize, size: &str) -> String {
@@ -477,4 +479,44 @@ fn single_copies_block_no_rebuild() {
     sh(cluster.dir(), "umount scratch");
     let intact: u32 = intact.trim().parse().expect("a number");
     assert!((1..12).contains(&intact), "{intact} of 12 files are intact");
+}
+
+fn has_note(status: &Value, code: &str) -> bool {
+    list(&status["notes"]).iter().any(|one| one["code"] == code)
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn removing_files_makes_room_to_heal() {
+    let cluster = cluster_of(3, "1G");
+    sh(&cluster.mount(1), "seq 500000 >old; sync old");
+    let status = cluster.status(1).expect("a status");
+    assert!(!has_note(&status, "heal_lacks_room"), "{status:#}");
+
+    let size = available_mib(&cluster) * 95 / 100;
+    let fill = format!("fallocate -l {size}M bulk; sync bulk");
+    sh(&cluster.mount(1), &fill);
+    cluster.wait_status(1, "the healing would lack room", SOON, |status| {
+        has_note(status, "heal_lacks_room") && status["can_heal_node"]["level"] != "ok"
+    });
+
+    // The first node trims for the cluster as long as it runs.
+    cluster.kill(&[1]);
+    cluster.wait_status(2, "the node is down", SOON, |status| {
+        status["current"] == true && has_problem(status, "node_down")
+    });
+    on(&cluster, 2, "heal --after 5s");
+    cluster.wait_status(2, "the healing lacks space", SOON, |status| {
+        has_problem(status, "heal_incomplete")
+    });
+    sh(&cluster.mount(2), "rm bulk; sync .");
+    cluster.wait_status(2, "all has healed", 2 * SOON, is_healed);
+
+    cluster.start(&[1]);
+    wait_whole(&cluster, 1, 3);
+    sh(&cluster.mount(1), "seq 500000 | cmp - old");
+    soon("the kept places are back", || {
+        available_mib(&cluster) >= size
+    });
+    sh(&cluster.mount(1), &fill);
 }
