@@ -127,7 +127,7 @@ impl Tag {
 pub struct BlockWrite {
     /// The block to write. All writes of a group are in one mirror.
     pub block: BlockNo,
-    /// Number of blocks from `block` on.
+    /// Number of blocks from `block` on. Without contents, they must lie in one region.
     pub len: u32,
     /// The new tag of the first block.
     pub tag: Tag,

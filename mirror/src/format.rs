@@ -75,6 +75,9 @@ pub const FEATURE_GROWN: u64 = 32;
 pub const FEATURE_HALF: u64 = 64;
 /// A feature: snapshots can have a scope. An older program would take them for whole ones.
 pub const FEATURE_SCOPES: u64 = 128;
+/// A feature: the log can have records of scattered copies (`places`). A disk gets it before its
+/// first write to such a copy.
+pub const FEATURE_SCATTERED: u64 = 256;
 /// The features that a disk must have before it takes a member's writes. A disk of an earlier
 /// release gets them once its node is a member, because that release may refuse it from then on.
 pub const FEATURES_OF_MEMBERS: u64 =
@@ -82,7 +85,7 @@ pub const FEATURES_OF_MEMBERS: u64 =
 /// Known feature bits. Each stands for something on the disk that an older program of the same
 /// format version would not understand. A program refuses a disk with an unknown bit.
 pub const FEATURES_KNOWN: u64 =
-    FEATURES_OF_MEMBERS | FEATURE_SUMMARY | FEATURE_SALT | FEATURE_GROWN;
+    FEATURES_OF_MEMBERS | FEATURE_SUMMARY | FEATURE_SALT | FEATURE_GROWN | FEATURE_SCATTERED;
 /// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
 /// Minimum size of the log: 16 MiB, so that a few of the largest records fit.

@@ -43,6 +43,7 @@ pub use events::{
 };
 pub use format::scrub::{ScrubOrder, ScrubRecord};
 pub use format::{OpenError, format_disk};
+pub use server::disk_core::MapBug;
 pub use shell::client::backlog::Backlog;
 pub use shell::config_copy;
 pub use shell::devices::file::FileDevice;

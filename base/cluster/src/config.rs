@@ -34,6 +34,7 @@ mod areas;
 mod background;
 mod classes;
 mod command;
+mod config_space;
 mod disks;
 mod drain;
 mod edits;
@@ -92,7 +93,7 @@ pub use level::Level;
 pub use limit_kinds::LimitKind;
 pub use lost_blocks::{BlockSpan, LostBlockChange, LostBlocks, LostRun};
 use maps::StoredMember;
-pub use maps::{CopyId, CopyMap, Piece};
+pub use maps::{CopyId, CopyMap, MapForm, MapRun, Piece, Runs, StoredMaps};
 pub use needs::{Need, NeededCopy};
 pub use older_copies::OlderCopies;
 pub use pool::{Drains, Pool, PoolCommand};
@@ -121,7 +122,7 @@ pub use snapshots::{
 };
 pub use sole_copies::{BlankCopy, SoleCopyCommand};
 pub use stand_ins::{HealingSwitch, StandInCommand, StandIns};
-pub use steps::{Move, PlanStep, Sizing};
+pub use steps::{CopyRole, Move, NewCopy, NewMirror, PlanStep, Sizing};
 pub use succession::Succession;
 pub use tenancies::{Access, Tenancies, Tenancy, TenancyCommand, TenancyStanding, Term};
 pub use time_of_day::{TimeOfDay, Zone};
@@ -216,6 +217,9 @@ pub struct Config {
     /// The absent copies of released mirrors, which a revert may want back.
     #[serde(skip)]
     pub kept_copies: KeptCopies,
+    /// The bytes that the disks have for their copies of the configuration, as far as reported.
+    #[serde(skip)]
+    pub config_space: VecMap<DiskId, u64>,
 }
 
 /// The limits on the use of a join token.

@@ -15,13 +15,16 @@
 //!   too.
 //! - Any other invalid record is a torn end. Later records are not part of the log, even if they
 //!   look intact: the chain excludes the remains of an earlier end.
+//! - Only a record's own mark says whether its slots name their regions of the disk. The disk's
+//!   feature does not, because older records stay in the log.
 //! - Records are applied in order. For each block, the last slot marked `applied` wins. So a replay
 //!   is harmless if the tables already contain some of the records.
 //!
 //! Excludes: I/O (`shell::disk`), the meaning of records for other nodes (`disk_core`).
 
-use crate::api::{Kind, Tag, WriteGroup};
-use crate::format::places::SlotPlaces;
+use crate::api::{Kind, REGION_BLOCKS, Tag, WriteGroup};
+use crate::format::places::{RegionPlace, SlotPlaces};
+use crate::format::summary::REGION;
 use crate::format::{
     Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version,
 };
@@ -34,6 +37,9 @@ const MAGIC: u32 = u32::from_le_bytes(*b"PLOG");
 const VERSION: u16 = 1;
 const FIXED: usize = 128;
 const SLOT: usize = 64;
+/// The flags of a record.
+const HASTY: u8 = 1;
+const SCATTERED: u8 = 2;
 pub(crate) const SUM_AT: usize = 104;
 /// Maximum size of `Skipped` in bytes.
 pub(crate) const SKIPPED_MAX: usize =
@@ -174,15 +180,19 @@ impl Record {
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());
         b[6] = self.kind as u8;
-        b[7] = u8::from(self.is_hasty);
+        b[7] = if self.is_hasty { HASTY } else { 0 };
         put(&mut b, 8, &self.sequence.to_le_bytes());
         put(&mut b, 16, chain);
         put(&mut b, 32, &(self.blocks() as u32).to_le_bytes());
         put(&mut b, 36, &(self.slots.len() as u32).to_le_bytes());
         put(&mut b, 40, &self.mirror.0.to_le_bytes());
-        let base = self.places.base().to_le_bytes();
-        put(&mut b, 44, &base[..4]);
-        put(&mut b, 60, &base[4..]);
+        match self.places {
+            SlotPlaces::Contiguous(base) => {
+                put(&mut b, 44, &base.to_le_bytes()[..4]);
+                put(&mut b, 60, &base.to_le_bytes()[4..]);
+            }
+            SlotPlaces::Scattered(_) => b[7] |= SCATTERED,
+        }
         put(&mut b, 48, &self.epoch.0.to_le_bytes());
         put(&mut b, 56, &self.writer.node.0.to_le_bytes());
         put(&mut b, 64, &self.writer.incarnation.0.to_le_bytes());
@@ -209,6 +219,12 @@ impl Record {
             put(&mut b, at + 24, &s.slot.tag.offset.to_le_bytes());
             put_version(&mut b, [at + 32, at + 56], s.slot.version);
             put(&mut b, at + 40, &s.slot.checksum);
+            if self.places.are_scattered() {
+                // A slot lies within a region, so its length leaves two bytes free.
+                let region = (self.places.addr(&s.slot) / REGION).to_le_bytes();
+                put(&mut b, at + 6, &region[..2]);
+                put(&mut b, at + 14, &region[2..4]);
+            }
         }
 
         let sum = checksum(&b, uuid);
@@ -255,40 +271,27 @@ impl Record {
             3 => RecordKind::Carry,
             _ => return None,
         };
-        let mut slots = Vec::with_capacity(get_u32(b, 36) as usize);
-        for i in 0..get_u32(b, 36) as usize {
-            let at = FIXED + i * SLOT;
-            let flags = b[at + 5];
-            slots.push(LogSlot {
-                slot: Slot {
-                    index: get_u32(b, at),
-                    len: get_u32(b, at + 12).checked_add(1)?,
-                    tag: Tag {
-                        kind: Kind::from_u8(b[at + 4])?,
-                        birth: get_u32(b, at + 8),
-                        owner: get_u64(b, at + 16),
-                        offset: get_u64(b, at + 24),
-                    },
-                    version: get_version(b, [at + 32, at + 56]),
-                    has_data: flags & 1 != 0,
-                    lost: flags & 8 != 0,
-                    checksum: get_16(b, at + 40),
-                },
-                in_log: flags & 2 != 0,
-                applied: flags & 4 != 0,
-            });
+        let is_scattered = b[7] & SCATTERED != 0;
+        let stored_slots = &b[FIXED..].as_chunks::<SLOT>().0[..get_u32(b, 36) as usize];
+        let mut slots = Vec::with_capacity(stored_slots.len());
+        for stored in stored_slots {
+            slots.push(decode_slot(stored, is_scattered)?);
         }
 
-        let base = u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44));
+        let places = if is_scattered {
+            SlotPlaces::of_regions(stored_slots.iter().map(decode_region).collect())?
+        } else {
+            SlotPlaces::Contiguous(u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44)))
+        };
         let rest = &b[FIXED + slots.len() * SLOT..];
         let (skipped, rest) = rest.split_at(get_u32(b, 96) as usize);
         let record = Record {
             kind,
             sequence: get_u64(b, 8),
             durable: get_u64(b, 88),
-            is_hasty: b[7] & 1 != 0,
+            is_hasty: b[7] & HASTY != 0,
             mirror: MirrorId(get_u32(b, 40)),
-            places: SlotPlaces::contiguous(base),
+            places,
             epoch: Epoch(get_u64(b, 48)),
             writer: Writer {
                 node: NodeId(get_u32(b, 56)),
@@ -324,6 +327,42 @@ impl Record {
                         == s.checksum
             })
         })
+    }
+}
+
+fn decode_slot(b: &[u8; SLOT], is_scattered: bool) -> Option<LogSlot> {
+    let flags = b[5];
+    let mut further_blocks = get_u32(b, 12);
+    if is_scattered {
+        further_blocks &= u32::from(u16::MAX);
+    }
+
+    let slot = Slot {
+        index: get_u32(b, 0),
+        len: further_blocks.checked_add(1)?,
+        tag: Tag {
+            kind: Kind::from_u8(b[4])?,
+            birth: get_u32(b, 8),
+            owner: get_u64(b, 16),
+            offset: get_u64(b, 24),
+        },
+        version: get_version(b, [32, 56]),
+        has_data: flags & 1 != 0,
+        lost: flags & 8 != 0,
+        checksum: get_16(b, 40),
+    };
+    Some(LogSlot {
+        slot,
+        in_log: flags & 2 != 0,
+        applied: flags & 4 != 0,
+    })
+}
+
+/// The region of a slot in the record of a scattered copy.
+fn decode_region(b: &[u8; SLOT]) -> RegionPlace {
+    RegionPlace {
+        in_mirror: get_u32(b, 0) / REGION_BLOCKS,
+        on_disk: u32::from_le_bytes([b[6], b[7], b[14], b[15]]),
     }
 }
 
@@ -486,7 +525,7 @@ mod tests {
             durable: sequence - 1,
             is_hasty: n % 2 == 1,
             mirror: MirrorId(2),
-            places: SlotPlaces::contiguous(5 << 32 | 100),
+            places: SlotPlaces::Contiguous(5 << 32 | 100),
             epoch: Epoch(7),
             writer,
             wseq: 9,
@@ -530,6 +569,23 @@ mod tests {
         }
 
         assert_eq!(Record::measure(&[0; BLOCK_SIZE]), None);
+    }
+
+    #[test]
+    fn marked_records_keep_their_regions() {
+        let (mut record, _) = record(12, 8);
+        for (logged, region) in record.slots.iter_mut().zip([4, 4, 0, 9, 0, 4, 9, 9]) {
+            logged.slot.index += region * REGION_BLOCKS;
+        }
+        let places = [(0, 0x0071_0203), (4, 7), (9, 0)];
+        let places = places.map(|(in_mirror, on_disk)| RegionPlace { in_mirror, on_disk });
+        record.places = SlotPlaces::of_regions(places.into()).unwrap();
+
+        let (bytes, sum) = record.encode(&[3; 16], &[8; 16]);
+        assert_eq!(
+            Record::decode(&bytes, &[3; 16]),
+            Some((record, [8; 16], sum))
+        );
     }
 
     #[test]

@@ -60,6 +60,20 @@ pub(crate) fn counter(version: Version) -> u64 {
     version.0 as u64
 }
 
+/// A bug that a test can plant. Each takes a scattered copy for a contiguous one, and needs debug
+/// assertions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MapBug {
+    /// Fresh contents with neighbouring indexes share one write.
+    JoinsByIndex,
+    /// The fingerprint of a region covers the addresses up to those of the next region.
+    FingerprintsAcrossBorders,
+    /// One read of tags covers a whole range of indexes.
+    TagsAcrossBorders,
+    /// A record of the log does not say that its copy is scattered.
+    UnmarkedRecords,
+}
+
 #[derive(Clone)]
 struct Pending {
     data: Bytes,
@@ -120,6 +134,7 @@ pub(crate) struct DiskCore {
     pub hides_haste: bool,
     /// A planted bug: a damaged tag looks as if its block was never written.
     pub hides_damaged_tags: bool,
+    pub map_bug: Option<MapBug>,
     /// For each mirror, the lowest counter of the groups that were uncertain when its copy began to
     /// sync. The other copies may rightly lack these writes.
     abandoned_from: VecMap<MirrorId, u64>,
@@ -179,11 +194,16 @@ impl DiskCore {
             #[cfg(test)]
             hides_haste: false,
             hides_damaged_tags: false,
+            map_bug: None,
             abandoned_from: VecMap::new(),
             is_offline: false,
             may_discard: true,
             conflicts: 0,
         }
+    }
+
+    pub(crate) fn has_bug(&self, bug: MapBug) -> bool {
+        cfg!(debug_assertions) && self.map_bug == Some(bug)
     }
 
     pub(crate) fn label(&self) -> &Label {

@@ -234,6 +234,11 @@ impl Carried {
         })
     }
 
+    /// The bytes that the disk has for a configuration.
+    pub(crate) fn space_bytes(&self) -> u64 {
+        self.free_space * BLOCK_SIZE as u64
+    }
+
     pub(crate) async fn replace(
         &mut self,
         device: &dyn BlockDevice,

@@ -532,6 +532,7 @@ impl Disk {
         let _claim = self.avoid_discards(&mut writes);
         let mut plan = self.plan(writes).await?;
         let rest = std::mem::take(&mut plan.rest);
+        self.allow_scattered_records(&plan).await?;
         self.protect_older_label(&plan).await?;
         self.write_fresh(&plan).await?;
         let began = Instant::now();

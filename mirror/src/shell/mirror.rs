@@ -324,6 +324,11 @@ impl Mirror {
         let disk = Disk::start(device, core, self.on_news(id), &tasks);
         if !self.options.is_offline {
             let cluster = Arc::clone(&self.cluster);
+            tasks.spawn(config_sync::report_space(
+                id,
+                Arc::clone(&disk),
+                Arc::clone(&cluster),
+            ));
             config_sync::follow(id, Arc::clone(&disk), cluster.view(), cluster, &tasks);
         }
         self.server.add_disk(id, Arc::clone(&disk));

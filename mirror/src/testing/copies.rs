@@ -196,7 +196,7 @@ impl Copy {
             kind: RecordKind::Write,
             head,
             data,
-            places: SlotPlaces::contiguous(0),
+            places: SlotPlaces::Contiguous(0),
             epoch,
             is_syncing: false,
         });

@@ -232,7 +232,7 @@ fn wire(bytes: &[u8]) -> Option<()> {
         _ => Vec::new(),
     };
 
-    let places = SlotPlaces::contiguous(ADDR);
+    let places = SlotPlaces::Contiguous(ADDR);
     for head in heads.iter().filter(|head| head.fits(REGION_BLOCKS)) {
         for slot in &head.slots {
             let _ = (

@@ -265,7 +265,7 @@ async fn either_label_replays_a_wrapped_log() {
     for wseq in 1..=GROUPS {
         let writes = Vec::from_iter((0..500).map(|index| (index * 5, wseq)));
         let mut group = incoming(wseq, wseq, false, &writes);
-        group.places = SlotPlaces::contiguous(0);
+        group.places = SlotPlaces::Contiguous(0);
         let device = device.clone();
         let sender = sender.clone();
         let take_image = Box::new(move |_| drop(sender.send(device.fork())));

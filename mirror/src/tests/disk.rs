@@ -91,7 +91,7 @@ pub(super) fn incoming(
         kind: RecordKind::Write,
         head,
         data: data.into_iter().collect(),
-        places: SlotPlaces::contiguous(100),
+        places: SlotPlaces::Contiguous(100),
         epoch: Epoch(1),
         is_syncing: false,
     }
@@ -802,13 +802,13 @@ async fn blocks_beyond_16_tib_survive_a_crash() {
     let (disk, tasks) = open(&device).await;
     let base = 1 << 32 | 100;
     disk.write_wait(Incoming {
-        places: SlotPlaces::contiguous(base),
+        places: SlotPlaces::Contiguous(base),
         ..incoming(1, 0, false, &[(0, 7)])
     })
     .await;
     disk.checkpoint_once().await.unwrap();
     disk.write_wait(Incoming {
-        places: SlotPlaces::contiguous(base),
+        places: SlotPlaces::Contiguous(base),
         ..incoming(2, 1, false, &[(1, 8)])
     })
     .await;

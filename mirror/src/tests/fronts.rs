@@ -78,7 +78,7 @@ pub(super) async fn open(back: &SimDisk, ssd: &Arc<Ssd>) -> (Arc<Disk>, Tasks) {
 pub(super) async fn write_run(disk: &Disk, wseq: u64, base: u64) -> Outcome {
     let writes = Vec::from_iter((0..RUN).map(|index| (index, base + u64::from(index))));
     let group = incoming(wseq, wseq, wseq.is_multiple_of(2), &writes);
-    let places = SlotPlaces::contiguous(base);
+    let places = SlotPlaces::Contiguous(base);
     disk.write_wait(Incoming { places, ..group }).await
 }
 

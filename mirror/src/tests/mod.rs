@@ -6,7 +6,7 @@ use crate::format::format_disk;
 use crate::shell::mirror::{Mirror, MirrorOptions};
 use crate::testing::SimDisk;
 use bytes::Bytes;
-use cluster::config::MemberState;
+use cluster::config::{MapForm, MemberState};
 use cluster::testing::{FixedCluster, FixedGroup, Rng, SimNet, test_config};
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Layer, MirrorId, NodeId};
 use std::collections::BTreeMap;
@@ -36,6 +36,7 @@ mod random;
 mod rebuild;
 mod rollbacks;
 mod rotating;
+mod scattered;
 mod scrub;
 mod slices;
 mod slow_sectors;
@@ -175,7 +176,9 @@ impl World {
             for (i, member) in mirror.members.iter().enumerate() {
                 let disk = &self.nodes[&member.disk.0].1.disk(member.disk);
                 disk.with(|c| c.check_invariants());
-                for index in 0..mirror.blocks {
+                let is_scattered = matches!(member.map.form(), MapForm::Scattered(_));
+                let is_checked = |index: &u32| !is_scattered || scattered::is_near_border(*index);
+                for index in (0..mirror.blocks).filter(is_checked) {
                     let got = disk
                         .read(&[member.map.addr(index).unwrap()])
                         .await

@@ -3,7 +3,9 @@
 //! Afterwards every acknowledged group must be there. The surviving groups of each writer must be a
 //! prefix of what it submitted, and all copies must agree.
 
+use super::scattered::Order;
 use super::*;
+use crate::REGION_BLOCKS;
 use parking_lot::Mutex;
 
 /// Number of blocks of each mirror that one node writes in a run.
@@ -36,11 +38,33 @@ struct Run {
     domains: Domains,
     next: u64,
     crashes: u64,
+    is_scattered: bool,
+}
+
+fn copies_for(seed: u64) -> u32 {
+    if seed % 4 == 3 { 3 } else { 2 }
 }
 
 impl Run {
     async fn new(seed: u64) -> Run {
-        let world = World::new(seed, 3, if seed % 4 == 3 { 3 } else { 2 }).await;
+        Run::in_world(World::new(seed, 3, copies_for(seed)).await, seed)
+    }
+
+    /// Each copy of each mirror has several regions, in descending or in random order.
+    async fn scattered(seed: u64) -> Run {
+        let order = if seed.is_multiple_of(2) {
+            Order::Descending
+        } else {
+            Order::Random
+        };
+        let world = World::scattered(seed, copies_for(seed), order).await;
+        Run {
+            is_scattered: true,
+            ..Run::in_world(world, seed)
+        }
+    }
+
+    fn in_world(world: World, seed: u64) -> Run {
         world.group.set_adopt_ms(seed % 3 * 20);
         let mut domains = Domains::new();
         for n in 1..=3 {
@@ -55,10 +79,15 @@ impl Run {
             domains,
             next: 1,
             crashes: 0,
+            is_scattered: false,
         }
     }
 
-    fn index(node: u32, i: u32) -> u32 {
+    fn index(&self, node: u32, i: u32) -> u32 {
+        if self.is_scattered {
+            // The blocks of each node lie on both sides of a border.
+            return node * REGION_BLOCKS - OWN / 2 + i;
+        }
         // The stretches of the nodes are interleaved, so that they share tag blocks.
         (i / RUN * 4 + node) * RUN + i % RUN
     }
@@ -88,7 +117,7 @@ impl Run {
                 self.next += 1;
                 let freed = self.rng.percent(15);
                 writes.insert(
-                    Self::index(node, i as u32),
+                    self.index(node, i as u32),
                     if freed { 0 } else { self.next },
                 );
             }
@@ -111,8 +140,9 @@ impl Run {
                     .collect(),
             };
 
-            for stretch in (0..OWN / RUN).filter(|_| self.rng.percent(10)) {
-                let run = Self::index(node, stretch * RUN)..Self::index(node, stretch * RUN) + RUN;
+            let stretches = Vec::from_iter((0..OWN / RUN).filter(|_| self.rng.percent(10)));
+            for stretch in stretches {
+                let run = self.index(node, stretch * RUN)..self.index(node, stretch * RUN) + RUN;
                 group
                     .writes
                     .retain(|write| !run.contains(&write.block.index));
@@ -214,7 +244,7 @@ impl Run {
 
         for ((node, m), domain) in &self.domains {
             let blocks: Vec<_> = (0..OWN)
-                .map(|i| BlockNo::new(MirrorId(*m), Self::index(*node, i)))
+                .map(|i| BlockNo::new(MirrorId(*m), self.index(*node, i)))
                 .collect();
             let reader = self.rng.range(1..4) as u32;
             let read = within(100, self.world.at(reader).read(blocks.clone()))
@@ -327,6 +357,20 @@ async fn random_crashes_lose_no_acknowledged_write() {
         crashes += run(seed, 120).await;
     }
     assert!(crashes > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn random_crashes_spare_scattered_copies() {
+    let (from, to) = seeds();
+    // These runs read more tags, so there are half as many.
+    for seed in from..from + (to - from).div_ceil(2) {
+        println!("seed {seed}");
+        let mut run = Run::scattered(seed).await;
+        for _ in 0..120 {
+            run.step().await;
+        }
+        run.check().await;
+    }
 }
 
 /// In this run, nodes die while they exchange groups whose blocks were written again.

@@ -8,7 +8,7 @@ use super::search::Wanted;
 use crate::api::{DiskError, Extent, InWindow, ObjectId, Use};
 use crate::blocks::allocator::STRIDE;
 use crate::blocks::search::{Goal, Search, SearchResult};
-use cluster::config::{PlanStep, PoolCommand};
+use cluster::config::PoolCommand;
 use cluster::{BLOCK_SIZE, BlockNo, Command, Instant, MirrorId};
 use mirror::{REGION_BLOCKS, Space};
 use std::sync::Arc;
@@ -175,10 +175,11 @@ impl DiskShared {
                 return false;
             };
             steps.iter().any(|step| {
-                let PlanStep::AddMirror { areas, .. } = step else {
+                let Some(mirror) = step.new_mirror() else {
                     return false;
                 };
-                let (peers, is_here) = self.peers_on(&config, areas.iter().map(|(disk, _)| *disk));
+                let (peers, is_here) =
+                    self.peers_on(&config, mirror.copies.iter().map(|(disk, _)| *disk));
                 is_here >= are_here && !peers.is_empty() && Some(peers) != own
             })
         };

@@ -325,6 +325,7 @@ impl Config {
         self.settle_lost_blocks();
         self.settle_stand_ins();
         self.settle_kept_copies();
+        self.settle_config_space();
         self.forget_removed_tenants();
         applied
     }

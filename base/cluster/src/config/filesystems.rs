@@ -7,7 +7,7 @@
 
 use super::areas::Planned;
 use super::{Applied, Config, CopyMap, Member, MemberState, MirrorInfo, check_name, refuse};
-use crate::ids::{Epoch, FsId, MirrorId};
+use crate::ids::{DiskId, Epoch, FsId, MirrorId};
 
 impl Config {
     pub(crate) fn check_fs_name(&self, name: &str) -> Result<(), Applied> {
@@ -34,39 +34,44 @@ impl Config {
 
     pub(super) fn add_mirrors(&mut self, fs: FsId, plan: Vec<Planned>) -> Vec<MirrorId> {
         let mut ids = Vec::with_capacity(plan.len());
-        for mirror in plan {
-            let id = MirrorId(self.next.mirror);
-            self.next.mirror += 1;
-
-            // An empty area is a valid older state, so `--accept-loss` can fall back to it.
-            let state = |disk| {
-                if self.serves(disk) {
-                    MemberState::InSync
-                } else {
-                    MemberState::Stale { since: Epoch(1) }
-                }
-            };
-            let members = mirror
-                .areas
+        for Planned { blocks, areas } in plan {
+            let copies = areas
                 .into_iter()
-                .map(|(disk, base)| Member {
-                    disk,
-                    map: CopyMap::contiguous(base),
-                    state: state(disk),
-                })
-                .collect();
+                .map(|(disk, base)| (disk, CopyMap::contiguous(base)));
+            ids.push(self.add_mirror(fs, blocks, copies.collect()));
+        }
+        ids
+    }
 
-            self.mirrors.insert(
-                id,
-                MirrorInfo {
-                    fs,
-                    blocks: mirror.blocks,
-                    members,
-                },
-            );
-            ids.push(id);
+    /// The caller must list the mirror in its file system.
+    pub(super) fn add_mirror(
+        &mut self,
+        fs: FsId,
+        blocks: u32,
+        copies: Vec<(DiskId, CopyMap)>,
+    ) -> MirrorId {
+        let id = MirrorId(self.next.mirror);
+        self.next.mirror += 1;
+
+        let mut members = Vec::with_capacity(copies.len());
+        for (disk, map) in copies {
+            // An empty area is a valid older state, so `--accept-loss` can fall back to it.
+            let state = if self.serves(disk) {
+                MemberState::InSync
+            } else {
+                MemberState::Stale { since: Epoch(1) }
+            };
+            members.push(Member { disk, map, state });
         }
 
-        ids
+        self.mirrors.insert(
+            id,
+            MirrorInfo {
+                fs,
+                blocks,
+                members,
+            },
+        );
+        id
     }
 }

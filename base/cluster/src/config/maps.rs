@@ -5,16 +5,138 @@
 //! - The blocks of one region are neighbours on the disk. The next region may lie anywhere, also
 //!   before it. So a range of indexes is a list of [`Piece`]s.
 //! - A region may be *unbacked*. Its blocks then have no address, and belong to no piece.
+//!
+//! A *contiguous* copy lies in one piece, and a member stores its first address. A *scattered* one
+//! has [`MapRun`]s, in a section of their own. Its member stores an address behind the end of every
+//! disk, so a program that misses the section finds no copy, rather than a wrong one.
 
-use super::{Member, MemberState, MirrorInfo, Waste};
-use crate::ids::{DiskId, MirrorId};
+use super::{AREA_REGIONS_MAX, Config, Member, MemberState, MirrorInfo, REGION, Waste};
+use crate::ids::{DiskId, MirrorId, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::sync::Arc;
+
+/// Marks the stored address of a scattered copy. The lower bits are its [`CopyId`].
+const SCATTERED: u64 = 1 << 62;
 
 /// The places of a copy's blocks. It does not know the size of its mirror.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyMap {
+    /// The value that the member stores.
     base: u64,
+    /// `None` for a contiguous copy.
+    runs: Option<Arc<Runs>>,
+}
+
+/// Regions that are neighbours both in their mirror and on their disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapRun {
+    /// The number of the first region in the mirror.
+    pub region: u32,
+    /// Its number on the disk.
+    pub disk_region: u32,
+    /// The number of regions.
+    pub regions: u32,
+}
+
+impl MapRun {
+    fn in_mirror(&self) -> Range<u64> {
+        let first = u64::from(self.region);
+        first..first + u64::from(self.regions)
+    }
+
+    fn on_disk(&self) -> Range<u64> {
+        let first = u64::from(self.disk_region);
+        first..first + u64::from(self.regions)
+    }
+
+    /// All its blocks. The run must belong to [`Runs`].
+    fn piece(&self) -> Piece {
+        Piece {
+            first_index: self.region * REGION_BLOCKS,
+            first_addr: u64::from(self.disk_region) * REGION,
+            blocks: self.regions * REGION_BLOCKS,
+        }
+    }
+}
+
+/// The runs of a scattered copy, in the order of the mirror. None is empty, and they overlap
+/// neither in the mirror nor on the disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Vec<MapRun>", into = "Vec<MapRun>")]
+pub struct Runs {
+    all: Vec<MapRun>,
+    /// The address behind the last block on the disk. Each request checks it.
+    end_on_disk: u64,
+}
+
+impl TryFrom<Vec<MapRun>> for Runs {
+    type Error = &'static str;
+
+    fn try_from(all: Vec<MapRun>) -> Result<Runs, Self::Error> {
+        let fits = |run: &MapRun| {
+            let has_numbers = run.on_disk().end <= u64::from(u32::MAX);
+            run.regions > 0 && run.in_mirror().end <= AREA_REGIONS_MAX && has_numbers
+        };
+        let mut on_disk = Vec::from_iter(all.iter().map(MapRun::on_disk));
+        on_disk.sort_unstable_by_key(|regions| regions.start);
+
+        let is_ordered = all.is_sorted_by(|a, b| a.in_mirror().end <= b.in_mirror().start);
+        let are_apart = on_disk.is_sorted_by(|a, b| a.end <= b.start);
+        if !all.iter().all(fits) || !is_ordered || !are_apart {
+            return Err("the runs of a copy are malformed");
+        }
+        let end_on_disk = on_disk.last().map_or(0, |regions| regions.end * REGION);
+        Ok(Runs { all, end_on_disk })
+    }
+}
+
+impl From<Runs> for Vec<MapRun> {
+    fn from(runs: Runs) -> Vec<MapRun> {
+        runs.all
+    }
+}
+
+impl Runs {
+    /// Lays the regions of a mirror into these regions of a disk, in this order. `None` if they
+    /// overlap, or are too many.
+    pub fn on_regions(on_disk: impl IntoIterator<Item = Range<u64>>) -> Option<Runs> {
+        let mut all = Vec::new();
+        let mut region = 0u32;
+        for area in on_disk {
+            let regions = u32::try_from(area.end.checked_sub(area.start)?).ok()?;
+            let disk_region = u32::try_from(area.start).ok()?;
+            all.push(MapRun {
+                region,
+                disk_region,
+                regions,
+            });
+            region = region.checked_add(regions)?;
+        }
+        Runs::try_from(all).ok()
+    }
+
+    /// The runs from the first one that ends behind an index.
+    fn from_index(&self, index: u32) -> &[MapRun] {
+        let region = u64::from(index / REGION_BLOCKS);
+        &self.all[self
+            .all
+            .partition_point(|run| run.in_mirror().end <= region)..]
+    }
+
+    /// The identity of a copy that begins in these runs. Labels store digests of it, and a replay
+    /// of the log must find the same one, so this calculation never changes.
+    fn id(&self) -> u64 {
+        let mut hash = 0u64;
+        for run in &self.all {
+            for number in [run.region, run.disk_region, run.regions] {
+                hash = (hash ^ u64::from(number)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+                hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+                hash ^= hash >> 27;
+            }
+        }
+        hash % SCATTERED
+    }
 }
 
 /// Tells a copy from the other copies that its mirror has had on the same disk, unless they began
@@ -61,6 +183,17 @@ impl Piece {
         self.first_addr + u64::from(index - self.first_index)
     }
 
+    /// Those of its blocks that lie within a range.
+    fn within(self, indexes: &Range<u32>) -> Option<Piece> {
+        let first_index = self.first_index.max(indexes.start);
+        let end = self.indexes().end.min(indexes.end);
+        (first_index < end).then(|| Piece {
+            first_index,
+            first_addr: self.addr(first_index),
+            blocks: end - first_index,
+        })
+    }
+
     /// The index of the block at an address, if that lies within the piece.
     #[must_use]
     pub fn index_at(self, addr: u64) -> Option<u32> {
@@ -69,40 +202,80 @@ impl Piece {
     }
 }
 
+/// The two forms of a map.
+#[derive(Clone, Copy, Debug)]
+pub enum MapForm<'a> {
+    /// The copy lies in one piece, from this address on.
+    Contiguous(u64),
+    /// The copy lies in these runs. It needs [`super::Level::GUARDS`].
+    Scattered(&'a Runs),
+}
+
 impl CopyMap {
     /// The map of a copy that lies in one piece, from this address on.
     #[must_use]
     pub const fn contiguous(base: u64) -> CopyMap {
-        CopyMap { base }
+        CopyMap { base, runs: None }
     }
 
-    /// The argument of [`CopyMap::contiguous`], for the formats that store only that.
+    /// The map of a new copy that lies in these runs.
     #[must_use]
-    pub fn contiguous_base(&self) -> u64 {
-        self.base
+    pub fn scattered(runs: Runs) -> CopyMap {
+        CopyMap {
+            base: SCATTERED | runs.id(),
+            runs: Some(Arc::new(runs)),
+        }
+    }
+
+    /// The form in which commands and records store the map.
+    #[inline]
+    #[must_use]
+    pub fn form(&self) -> MapForm<'_> {
+        match &self.runs {
+            None => MapForm::Contiguous(self.base),
+            Some(runs) => MapForm::Scattered(runs),
+        }
+    }
+
+    /// Whether it backs all blocks of a mirror with this many, and a scattered copy no others.
+    #[must_use]
+    pub fn backs_exactly(&self, blocks: u32) -> bool {
+        let backed = |end| self.pieces(0..end).map(|piece| piece.blocks).sum::<u32>();
+        self.runs.is_none() || (backed(blocks) == blocks && backed(u32::MAX) == blocks)
     }
 
     /// The identity of the copy. Compare this, and not the maps, to recognise a copy.
     #[must_use]
     pub fn id(&self) -> CopyId {
-        CopyId(self.base)
+        CopyId(self.base % SCATTERED)
     }
 
     /// The address of a block; `None` if its region is unbacked.
     #[inline]
     #[must_use]
     pub fn addr(&self, index: u32) -> Option<u64> {
-        Some(self.base.saturating_add(index.into()))
+        let Some(runs) = &self.runs else {
+            return Some(self.base.saturating_add(index.into()));
+        };
+        let piece = runs.from_index(index).first()?.piece();
+        (piece.first_index <= index).then(|| piece.addr(index))
     }
 
     /// The backed parts of a range, in the order of their indexes.
     pub fn pieces(&self, indexes: Range<u32>) -> impl Iterator<Item = Piece> + use<'_> {
-        let whole = (!indexes.is_empty()).then(|| Piece {
+        let whole = (self.runs.is_none() && !indexes.is_empty()).then(|| Piece {
             first_index: indexes.start,
             first_addr: self.base.saturating_add(indexes.start.into()),
             blocks: indexes.end - indexes.start,
         });
-        whole.into_iter()
+        let runs = self
+            .runs
+            .as_ref()
+            .map_or(&[][..], |runs| runs.from_index(indexes.start));
+        let parts = runs
+            .iter()
+            .map_while(move |run| run.piece().within(&indexes));
+        whole.into_iter().chain(parts)
     }
 
     /// The areas of the disk that a range takes, in no order.
@@ -114,7 +287,10 @@ impl CopyMap {
     #[inline]
     #[must_use]
     pub fn end_on_disk(&self, blocks: u32) -> u64 {
-        self.base.saturating_add(blocks.into())
+        match &self.runs {
+            None => self.base.saturating_add(blocks.into()),
+            Some(runs) => runs.end_on_disk,
+        }
     }
 
     /// The index of the block at an address, if that belongs to a mirror with this many blocks.
@@ -157,6 +333,50 @@ impl From<StoredMember> for Member {
     }
 }
 
+/// The section of the configuration for the scattered copies.
+#[derive(Default, Serialize, Deserialize)]
+pub struct StoredMaps(Vec<(MirrorId, DiskId, Runs)>);
+
+impl StoredMaps {
+    pub(super) fn of(config: &Config) -> StoredMaps {
+        let mut all = Vec::new();
+        for (id, mirror) in config.mirrors_with_places() {
+            for copy in &mirror.members {
+                if let MapForm::Scattered(runs) = copy.map.form() {
+                    all.push((*id, copy.disk, runs.clone()));
+                }
+            }
+        }
+        StoredMaps(all)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Gives the decoded members their runs.
+    pub(super) fn apply_to(self, config: &mut Config) {
+        for (mirror, disk, runs) in self.0 {
+            let mirror = config.mirror_with_places_mut(mirror);
+            let mut copies = mirror.into_iter().flat_map(|mirror| &mut mirror.members);
+            if let Some(copy) = copies.find(|copy| copy.disk == disk) {
+                copy.map.runs = Some(Arc::new(runs));
+            }
+        }
+    }
+}
+
+impl Config {
+    /// All mirrors whose members have maps.
+    fn mirrors_with_places(&self) -> impl Iterator<Item = (&MirrorId, &MirrorInfo)> {
+        self.mirrors.iter()
+    }
+
+    fn mirror_with_places_mut(&mut self, id: MirrorId) -> Option<&mut MirrorInfo> {
+        self.mirrors.get_mut(&id)
+    }
+}
+
 impl Member {
     /// What this copy of a mirror with `blocks` blocks leaves on its disk when it goes.
     pub(super) fn waste(&self, mirror: MirrorId, blocks: u32) -> Vec<(DiskId, Waste)> {
@@ -194,3 +414,6 @@ impl Waste {
         CopyMap::contiguous(self.base)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -67,12 +67,12 @@ impl Config {
     }
 
     /// Adds an empty copy. The caller must start `epoch`.
-    pub(super) fn add_copy(&mut self, mirror: MirrorId, disk: DiskId, base: u64, epoch: Epoch) {
+    pub(super) fn add_copy(&mut self, mirror: MirrorId, disk: DiskId, map: CopyMap, epoch: Epoch) {
         self.note_new(mirror, disk);
         if let Some(mirror) = self.mirrors.get_mut(&mirror) {
             mirror.members.push(Member {
                 disk,
-                map: CopyMap::contiguous(base),
+                map,
                 state: MemberState::Syncing { since: Epoch(0) },
             });
         }

@@ -169,6 +169,8 @@ pub enum PoolCommand {
         /// absentees.
         mirrors: VecSet<MirrorId>,
     },
+    /// A disk has this many bytes for its copy of the configuration. It needs [`Level::GUARDS`].
+    NoteConfigSpace(DiskId, u64),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -285,6 +287,7 @@ impl Config {
                 self.check_fs_name(name)?;
                 self.filesystem(*fs)?.name.clone_from(name);
             }
+            PoolCommand::NoteConfigSpace(disk, bytes) => self.note_config_space(*disk, *bytes)?,
             PoolCommand::StopBalance(stop) => self.pool.is_stopped = *stop,
 
             PoolCommand::Release { revision, mirrors } => {

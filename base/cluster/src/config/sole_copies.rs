@@ -9,7 +9,7 @@
 //!
 //! Excludes: the other copies that the cluster may need (`needs`).
 
-use super::{Applied, Config, Drainee, MemberState, MirrorInfo, Need, refuse};
+use super::{Applied, Config, CopyMap, Drainee, MemberState, MirrorInfo, Need, Runs, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, MirrorId};
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,8 @@ pub enum SoleCopyCommand {
     /// Like [`super::PoolCommand::AcceptLoss`], but these mirrors revert to their first state, in
     /// which they were empty.
     AcceptLoss(Drainee, Vec<BlankCopy>),
+    /// The same, if some of the empty copies are scattered. It needs [`super::Level::GUARDS`].
+    AcceptLossScattered(Drainee, Vec<BlankCopy>, Vec<(MirrorId, DiskId, Runs)>),
 }
 
 impl Config {
@@ -94,10 +96,10 @@ impl Config {
                 self.let_leave(old);
             }
             SoleCopyCommand::AcceptLoss(lost, ref blanks) => {
-                for blank in blanks {
-                    self.revert_to_blank(lost, *blank)?;
-                }
-                self.accept_loss(lost)?;
+                self.continue_blank(lost, blanks, &[])?
+            }
+            SoleCopyCommand::AcceptLossScattered(lost, ref blanks, ref scattered) => {
+                self.continue_blank(lost, blanks, scattered)?;
             }
         }
         Ok(())
@@ -136,22 +138,42 @@ impl Config {
         self.retire_empty();
     }
 
+    fn continue_blank(
+        &mut self,
+        lost: Drainee,
+        contiguous: &[BlankCopy],
+        scattered: &[(MirrorId, DiskId, Runs)],
+    ) -> Result<(), Applied> {
+        for &BlankCopy { mirror, disk, base } in contiguous {
+            self.revert_to_blank(lost, mirror, disk, CopyMap::contiguous(base))?;
+        }
+        for (mirror, disk, runs) in scattered {
+            self.revert_to_blank(lost, *mirror, *disk, CopyMap::scattered(runs.clone()))?;
+        }
+        self.accept_loss(lost)
+    }
+
     /// Makes an empty copy the current one. The caller must remove the lost copy, and begin the
     /// next epoch.
-    fn revert_to_blank(&mut self, lost: Drainee, blank: BlankCopy) -> Result<(), Applied> {
-        let BlankCopy { mirror, disk, base } = blank;
+    fn revert_to_blank(
+        &mut self,
+        lost: Drainee,
+        mirror: MirrorId,
+        disk: DiskId,
+        map: CopyMap,
+    ) -> Result<(), Applied> {
         let is_lost = |disk: &DiskId| self.covers(lost, *disk) && !self.serves(*disk);
         let is_possible = self.mirrors.get(&mirror).is_some_and(|info| {
             self.wanted(info) == 1
                 && self.in_sync_disks(mirror).iter().all(is_lost)
                 && self.can_take(disk, mirror)
-                && self.is_free(disk, base, info.blocks)
+                && self.is_free(disk, &map, info.blocks)
         });
         if !is_possible {
             return Err(refuse("the cluster has changed meanwhile; try again"));
         }
 
-        self.add_copy(mirror, disk, base, self.epoch.next());
+        self.add_copy(mirror, disk, map, self.epoch.next());
         self.promote(mirror, disk);
         Ok(())
     }

@@ -6,8 +6,10 @@
 //!   the file system wants. Only a stand-in that a writer has reclaimed needs just one other copy.
 //! - No step uses an area that holds a copy, or that is not cleared.
 
-use super::areas::Planned;
-use super::{Applied, Choice, Config, FsInfo, Member, MemberState, MirrorInfo, REGION, refuse};
+use super::{
+    Applied, Choice, Config, CopyMap, FsInfo, Level, MapForm, Member, MemberState, MirrorInfo,
+    REGION, Runs, refuse,
+};
 use crate::VecSet;
 use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
 use serde::{Deserialize, Serialize};
@@ -78,6 +80,129 @@ pub enum PlanStep {
     AddStandIn(MirrorId, DiskId, u64),
     /// The stand-in on a disk becomes a regular copy.
     KeepStandIn(MirrorId, DiskId),
+    /// Like `AddCopy` and `AddStandIn`, in these runs of the disk. It needs [`Level::GUARDS`].
+    AddScatteredCopy(MirrorId, DiskId, Runs, CopyRole),
+    /// Like `AddMirror`, with the runs of each copy. It needs [`Level::GUARDS`].
+    AddScatteredMirror(FsId, u32, Vec<(DiskId, Runs)>),
+}
+
+/// Why a mirror gets a further copy. The log stores it, so add new ones at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyRole {
+    /// The mirror lacks a copy.
+    Missing,
+    /// The copy on this disk moves.
+    Replaces(DiskId),
+    /// An absent copy is overdue.
+    StandIn,
+}
+
+/// The copy that a step adds to a mirror, whichever form the step has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewCopy {
+    /// The mirror that gets it.
+    pub mirror: MirrorId,
+    /// Its disk.
+    pub disk: DiskId,
+    /// Its places there.
+    pub map: CopyMap,
+    /// Why the mirror gets it.
+    pub role: CopyRole,
+}
+
+/// The mirror that a step adds, whichever form the step has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewMirror {
+    /// The file system that gets it.
+    pub fs: FsId,
+    /// The size of each copy.
+    pub blocks: u32,
+    /// The disk and the places of each copy.
+    pub copies: Vec<(DiskId, CopyMap)>,
+}
+
+impl From<NewCopy> for PlanStep {
+    /// A contiguous copy gets the form that every level knows.
+    fn from(
+        NewCopy {
+            mirror,
+            disk,
+            map,
+            role,
+        }: NewCopy,
+    ) -> PlanStep {
+        let add_copy = |base, from| PlanStep::AddCopy {
+            mirror,
+            disk,
+            base,
+            from,
+        };
+        match (map.form(), role) {
+            (MapForm::Contiguous(base), CopyRole::Missing) => add_copy(base, None),
+            (MapForm::Contiguous(base), CopyRole::Replaces(from)) => add_copy(base, Some(from)),
+            (MapForm::Contiguous(base), CopyRole::StandIn) => {
+                PlanStep::AddStandIn(mirror, disk, base)
+            }
+            (MapForm::Scattered(runs), _) => {
+                PlanStep::AddScatteredCopy(mirror, disk, runs.clone(), role)
+            }
+        }
+    }
+}
+
+impl PlanStep {
+    /// The copy that it adds to an existing mirror.
+    #[must_use]
+    pub fn new_copy(&self) -> Option<NewCopy> {
+        let (mirror, disk, map, role) = match *self {
+            PlanStep::AddCopy {
+                mirror,
+                disk,
+                base,
+                from,
+            } => {
+                let role = from.map_or(CopyRole::Missing, CopyRole::Replaces);
+                (mirror, disk, CopyMap::contiguous(base), role)
+            }
+            PlanStep::AddStandIn(mirror, disk, base) => {
+                (mirror, disk, CopyMap::contiguous(base), CopyRole::StandIn)
+            }
+            PlanStep::AddScatteredCopy(mirror, disk, ref runs, role) => {
+                (mirror, disk, CopyMap::scattered(runs.clone()), role)
+            }
+            _ => return None,
+        };
+        Some(NewCopy {
+            mirror,
+            disk,
+            map,
+            role,
+        })
+    }
+
+    /// Whether it begins the move of a copy.
+    #[must_use]
+    pub fn is_move(&self) -> bool {
+        self.new_copy()
+            .is_some_and(|copy| matches!(copy.role, CopyRole::Replaces(_)))
+    }
+
+    /// The mirror that it adds.
+    #[must_use]
+    pub fn new_mirror(&self) -> Option<NewMirror> {
+        let contiguous = |(disk, base): &(DiskId, u64)| (*disk, CopyMap::contiguous(*base));
+        let scattered = |(disk, runs): &(DiskId, Runs)| (*disk, CopyMap::scattered(runs.clone()));
+        let (fs, blocks, copies) = match self {
+            PlanStep::AddMirror { fs, blocks, areas } => {
+                (*fs, *blocks, areas.iter().map(contiguous).collect())
+            }
+            PlanStep::AddScatteredMirror(fs, blocks, copies) => {
+                (*fs, *blocks, copies.iter().map(scattered).collect())
+            }
+            _ => return None,
+        };
+        Some(NewMirror { fs, blocks, copies })
+    }
 }
 
 impl Config {
@@ -120,7 +245,9 @@ impl Config {
         if steps.iter().all(|step| {
             matches!(
                 step,
-                PlanStep::AddMirror { .. } | PlanStep::ForStructures(_)
+                PlanStep::AddMirror { .. }
+                    | PlanStep::AddScatteredMirror(..)
+                    | PlanStep::ForStructures(_)
             )
         }) {
             self.revise();
@@ -133,32 +260,17 @@ impl Config {
 
     fn is_safe(&self, step: &PlanStep) -> bool {
         match step {
-            PlanStep::AddCopy {
-                mirror: id,
-                disk,
-                base,
-                from,
-            } => self.mirrors.get(id).is_some_and(|mirror| {
-                let has_source =
-                    from.is_none_or(|from| mirror.members.iter().any(|copy| copy.disk == from));
-                has_source && self.can_take(*disk, *id) && self.is_free(*disk, *base, mirror.blocks)
-            }),
+            PlanStep::AddCopy { .. }
+            | PlanStep::AddStandIn(..)
+            | PlanStep::AddScatteredCopy(..) => {
+                step.new_copy().is_some_and(|copy| self.can_add_copy(&copy))
+            }
             PlanStep::DropCopy(id, disk) => self.mirrors.get(id).is_some_and(|mirror| {
                 self.can_spare(mirror, *disk) || self.can_give_back(*id, mirror, *disk)
             }),
-            PlanStep::AddMirror { fs, blocks, areas } => {
-                let nodes: VecSet<_> = areas.iter().map(|(disk, _)| self.node_of(*disk)).collect();
-                let is_allowed = self
-                    .allowed_regions(*fs)
-                    .is_none_or(|allowed| u64::from(*blocks) <= allowed.saturating_mul(REGION));
-                self.filesystems.contains_key(fs)
-                    && (*blocks > 0 && blocks % REGION_BLOCKS == 0 && is_allowed)
-                    && nodes.len() == areas.len()
-                    && areas.iter().any(|(disk, _)| self.serves(*disk))
-                    && areas.iter().all(|(disk, base)| {
-                        self.is_pooled(*disk) && self.is_free(*disk, *base, *blocks)
-                    })
-            }
+            PlanStep::AddMirror { .. } | PlanStep::AddScatteredMirror(..) => step
+                .new_mirror()
+                .is_some_and(|mirror| self.can_add_mirror(&mirror)),
             PlanStep::AddFs { fs, copies, .. } => fs.0 == self.next.fs && *copies > 0,
             PlanStep::Choose(fs, choice) => {
                 self.filesystems.contains_key(fs)
@@ -168,28 +280,47 @@ impl Config {
                 .mirrors
                 .get(mirror)
                 .is_some_and(|mirror| self.separates_structures(mirror.fs)),
-            PlanStep::AddStandIn(id, disk, base) => self.mirrors.get(id).is_some_and(|mirror| {
-                self.stand_ins.is_on()
-                    && self.can_take(*disk, *id)
-                    && self.is_free(*disk, *base, mirror.blocks)
-            }),
             PlanStep::KeepStandIn(mirror, disk) => self.stand_ins.contains(*mirror, *disk),
         }
+    }
+
+    fn can_add_copy(&self, new: &NewCopy) -> bool {
+        let Some(mirror) = self.mirrors.get(&new.mirror) else {
+            return false;
+        };
+        let has_reason = match new.role {
+            CopyRole::Missing => true,
+            CopyRole::Replaces(from) => mirror.members.iter().any(|copy| copy.disk == from),
+            CopyRole::StandIn => self.stand_ins.is_on(),
+        };
+        has_reason
+            && self.can_take(new.disk, new.mirror)
+            && self.is_free(new.disk, &new.map, mirror.blocks)
+    }
+
+    fn can_add_mirror(&self, NewMirror { fs, blocks, copies }: &NewMirror) -> bool {
+        let nodes: VecSet<_> = copies.iter().map(|(disk, _)| self.node_of(*disk)).collect();
+        let is_allowed = self
+            .allowed_regions(*fs)
+            .is_none_or(|allowed| u64::from(*blocks) <= allowed.saturating_mul(REGION));
+        self.filesystems.contains_key(fs)
+            && (*blocks > 0 && blocks % REGION_BLOCKS == 0 && is_allowed)
+            && nodes.len() == copies.len()
+            && copies.iter().any(|(disk, _)| self.serves(*disk))
+            && copies
+                .iter()
+                .all(|(disk, map)| self.is_pooled(*disk) && self.is_free(*disk, map, *blocks))
     }
 
     /// Takes a step without its check. The caller must begin the next revision or epoch.
     pub(crate) fn take_step(&mut self, step: &PlanStep) {
         match step {
-            PlanStep::AddCopy {
-                mirror,
-                disk,
-                base,
-                from,
-            } => {
-                self.add_copy(*mirror, *disk, *base, self.epoch.next());
-                self.placement
-                    .moves
-                    .extend(from.map(|from| (*mirror, Move { from, to: *disk })));
+            PlanStep::AddCopy { .. }
+            | PlanStep::AddStandIn(..)
+            | PlanStep::AddScatteredCopy(..) => {
+                if let Some(copy) = step.new_copy() {
+                    self.begin_copy(copy);
+                }
             }
             PlanStep::DropCopy(id, disk) => {
                 let Some(mirror) = self.mirrors.get_mut(id) else {
@@ -203,17 +334,13 @@ impl Config {
                 self.note_waste(areas);
                 self.stand_ins.unmark(*id, *disk);
             }
-            PlanStep::AddMirror { fs, blocks, areas } => {
-                let added = self.add_mirrors(
-                    *fs,
-                    vec![Planned {
-                        blocks: *blocks,
-                        areas: areas.clone(),
-                    }],
-                );
-                self.filesystems
-                    .entry(*fs)
-                    .and_modify(|fs| fs.mirrors.extend(added));
+            PlanStep::AddMirror { .. } | PlanStep::AddScatteredMirror(..) => {
+                if let Some(NewMirror { fs, blocks, copies }) = step.new_mirror() {
+                    let added = self.add_mirror(fs, blocks, copies);
+                    self.filesystems
+                        .entry(fs)
+                        .and_modify(|fs| fs.mirrors.push(added));
+                }
             }
             PlanStep::AddFs {
                 fs,
@@ -245,12 +372,29 @@ impl Config {
             PlanStep::ForStructures(mirror) => {
                 self.classes.structures.insert(*mirror);
             }
-            PlanStep::AddStandIn(mirror, disk, base) => {
-                self.add_copy(*mirror, *disk, *base, self.epoch.next());
-                self.stand_ins.mark(*mirror, *disk);
-            }
             PlanStep::KeepStandIn(mirror, disk) => {
                 self.stand_ins.unmark(*mirror, *disk);
+            }
+        }
+    }
+
+    fn begin_copy(
+        &mut self,
+        NewCopy {
+            mirror,
+            disk,
+            map,
+            role,
+        }: NewCopy,
+    ) {
+        self.add_copy(mirror, disk, map, self.epoch.next());
+        match role {
+            CopyRole::Missing => {}
+            CopyRole::Replaces(from) => {
+                self.placement.moves.insert(mirror, Move { from, to: disk });
+            }
+            CopyRole::StandIn => {
+                self.stand_ins.mark(mirror, disk);
             }
         }
     }
@@ -269,19 +413,22 @@ impl Config {
         !has_copy && !had_copy && self.serves(disk) && self.stays(disk)
     }
 
-    pub(super) fn is_free(&self, disk: DiskId, base: u64, blocks: u32) -> bool {
+    /// Whether a new copy of a mirror with `blocks` blocks may lie in these places.
+    pub(super) fn is_free(&self, disk: DiskId, map: &CopyMap, blocks: u32) -> bool {
         let Some(info) = self.disks.get(&disk) else {
             return false;
         };
-        let Some(end) = base.checked_add(blocks.into()) else {
+        let is_known = matches!(map.form(), MapForm::Contiguous(_)) || self.level >= Level::GUARDS;
+        if !is_known || !map.backs_exactly(blocks) || map.end_on_disk(blocks) > info.blocks {
             return false;
-        };
+        }
 
         let taken = self.taken_areas_on(disk);
-        end <= info.blocks
-            && taken
+        map.areas(0..blocks).all(|new| {
+            taken
                 .iter()
-                .all(|area| end <= area.start || area.end <= base)
+                .all(|area| new.end <= area.start || area.end <= new.start)
+        })
     }
 
     /// Whether a mirror is as safe without its copy on a disk, or still as safe as its file system

@@ -1,7 +1,7 @@
 //! The stored encodings of the configuration: its sections. Snapshots contain them, and so does
 //! the copy on each disk.
 
-use super::{Config, Level, ReplicaRecord, RestoreRecord, StoredScopes, legacy};
+use super::{Config, Level, ReplicaRecord, RestoreRecord, StoredMaps, StoredScopes, legacy};
 use crate::ids::FsId;
 use crate::{DecodeError, EncodeError, VecMap};
 use serde::de::DeserializeOwned;
@@ -37,6 +37,9 @@ const LIMIT_KINDS: u32 = 47;
 const SHARED_MAPPINGS: u32 = 48;
 const INODE_NUMBERS: u32 = 49;
 const KEPT_COPIES: u32 = 54;
+/// This follows all sections that have members, because it completes these.
+const MAPS: u32 = 60;
+const CONFIG_SPACE: u32 = 61;
 
 /// Decodes the next value, and advances `rest`.
 pub(super) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -97,6 +100,13 @@ impl Config {
         }
         if self.kept_copies != super::KeptCopies::default() {
             tagged.insert(KEPT_COPIES, postcard::to_vec(&self.kept_copies)?);
+        }
+        let maps = StoredMaps::of(self);
+        if !maps.is_empty() {
+            tagged.insert(MAPS, postcard::to_vec(&maps)?);
+        }
+        if !self.config_space.is_empty() {
+            tagged.insert(CONFIG_SPACE, postcard::to_vec(&self.config_space)?);
         }
         if self.background != super::Background::default() {
             tagged.insert(BACKGROUND, postcard::to_vec(&self.background)?);
@@ -215,6 +225,8 @@ impl Config {
             LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(section)?,
             STAND_INS => self.stand_ins = postcard::from_bytes(section)?,
             KEPT_COPIES => self.kept_copies = postcard::from_bytes(section)?,
+            MAPS => postcard::from_bytes::<StoredMaps>(section)?.apply_to(self),
+            CONFIG_SPACE => self.config_space = postcard::from_bytes(section)?,
             BACKGROUND => self.background = postcard::from_bytes(section)?,
             CLASSES => self.classes = postcard::from_bytes(section)?,
             RETENTION => self.retention = postcard::from_bytes(section)?,

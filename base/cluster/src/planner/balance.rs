@@ -12,7 +12,7 @@
 
 use super::draft::{CopyPlace, Draft, regions_of};
 use super::space::{FULL, Space};
-use crate::config::Class;
+use crate::config::{Class, CopyRole};
 use crate::ids::{DiskId, FsId, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
@@ -89,13 +89,13 @@ impl Draft {
     fn plan_round(&mut self, mut copies: Vec<Movable>, next_move: NextMove) {
         let mut busy = VecSet::new();
         while let Some(((mirror, from, size), place)) = next_move(self, &copies, &busy) {
-            self.add_copy(mirror, place, Some(from));
+            busy.insert(place.disk);
+            self.add_copy(mirror, place, CopyRole::Replaces(from));
             if let Some(source) = self.space.0.get_mut(&from) {
                 source.free += size;
             }
 
             busy.insert(from);
-            busy.insert(place.0);
             copies.retain(|(other, ..)| *other != mirror);
         }
     }
@@ -141,7 +141,7 @@ impl Draft {
         })?;
 
         // A worse move in place of this one would cause further moves later.
-        let is_free = !busy.contains(&copy.1) && !busy.contains(&place.0);
+        let is_free = !busy.contains(&copy.1) && !busy.contains(&place.disk);
         is_free.then_some((copy, place))
     }
 
@@ -173,10 +173,8 @@ impl Draft {
                 if gap >= DISK_GAP + from.share(*size) + to.share(*size)
                     && self.config.can_take(*target, *id)
                 {
-                    moves.extend(
-                        to.fit(*size)
-                            .map(|start| ((gap, *size), *copy, (*target, start))),
-                    );
+                    let place = self.place_on(*target, to, *size);
+                    moves.extend(place.map(|place| ((gap, *size), *copy, place)));
                 }
             }
         }
@@ -185,8 +183,8 @@ impl Draft {
         moves.sort_by_key(|(worth, ..)| *worth);
         let mut nodes = VecSet::new();
         for (_, copy, place) in moves.into_iter().rev() {
-            let is_best = nodes.insert(self.space.0[&place.0].node);
-            if is_best && !busy.contains(&copy.1) && !busy.contains(&place.0) {
+            let is_best = nodes.insert(self.space.0[&place.disk].node);
+            if is_best && !busy.contains(&copy.1) && !busy.contains(&place.disk) {
                 return Some((copy, place));
             }
         }

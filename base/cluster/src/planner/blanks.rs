@@ -1,8 +1,10 @@
 //! Places the empty copies with which a file system of a single copy continues, after an
 //! administrator has given up a part of it.
 
-use super::draft::{Draft, regions_of};
-use crate::config::{BlankCopy, Command, Config, Drainee, PoolCommand, REGION, SoleCopyCommand};
+use super::draft::{CopyPlace, Draft};
+use crate::config::{
+    BlankCopy, Command, Config, CopyRole, Drainee, MapForm, PoolCommand, SoleCopyCommand,
+};
 
 /// The command that removes a lost disk or node. Its mirrors continue with older copies, and those
 /// that had a sole copy there continue empty.
@@ -17,6 +19,7 @@ pub fn accepted_loss(config: &Config, lost: Drainee) -> Result<Command, String> 
 
     let mut draft = Draft::of(config);
     let mut blanks = Vec::new();
+    let mut scattered = Vec::new();
     for mirror in mirrors {
         let info = &config.mirrors[&mirror];
         let fs = &config.filesystems[&info.fs];
@@ -29,17 +32,24 @@ pub fn accepted_loss(config: &Config, lost: Drainee) -> Result<Command, String> 
             ));
         }
 
-        let Some((disk, start)) = draft.place(&draft.space, mirror, &[], |_| true) else {
+        let Some(CopyPlace { disk, map }) = draft.place(&draft.space, mirror, &[], |_| true) else {
             return Err(format!(
                 "file system {name} needs room for the parts that it loses; add a disk first, or \
                  run 'pulsar fs delete {name}'"
             ));
         };
-        draft.space.take(disk, start..start + regions_of(info));
-        let base = start * REGION;
-        blanks.push(BlankCopy { mirror, disk, base });
+        match map.form() {
+            MapForm::Contiguous(base) => blanks.push(BlankCopy { mirror, disk, base }),
+            MapForm::Scattered(runs) => scattered.push((mirror, disk, runs.clone())),
+        }
+        // The draft counts the runs of its copies.
+        draft.add_copy(mirror, CopyPlace { disk, map }, CopyRole::Missing);
     }
 
-    let command = SoleCopyCommand::AcceptLoss(lost, blanks);
+    let command = if scattered.is_empty() {
+        SoleCopyCommand::AcceptLoss(lost, blanks)
+    } else {
+        SoleCopyCommand::AcceptLossScattered(lost, blanks, scattered)
+    };
     Ok(Command::Pool(PoolCommand::SoleCopies(command)))
 }

@@ -7,7 +7,7 @@
 use super::draft::{CopyPlace, Draft};
 use super::space::Space;
 use crate::VecSet;
-use crate::config::{Class, Config, Part};
+use crate::config::{Class, Config, CopyRole, Part};
 use crate::ids::{DiskId, MirrorId, NodeId};
 use std::cmp::Reverse;
 
@@ -83,7 +83,7 @@ impl Draft {
                 return;
             }
             if let Some((from, place)) = self.way_back(id) {
-                self.add_copy(id, place, Some(from));
+                self.add_copy(id, place, CopyRole::Replaces(from));
             }
         }
     }
@@ -102,7 +102,7 @@ impl Draft {
         disks
             .filter(|disk| !self.config.is_in_class(*disk, class))
             .filter_map(|from| Some((from, self.place_move(&space, id, from, |_| true)?)))
-            .max_by_key(|(_, (to, _))| free_space[&space.0[to].node])
+            .max_by_key(|(_, to)| free_space[&space.0[&to.disk].node])
     }
 }
 

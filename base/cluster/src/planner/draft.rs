@@ -1,32 +1,32 @@
 //! A plan under construction, and the choice of a place for one copy.
 
-use super::space::Space;
+use super::space::{PoolDisk, Space};
 use crate::VecSet;
-use crate::config::{Command, Config, Member, MirrorInfo, PlanStep, PoolCommand, REGION};
+use crate::config::{
+    Command, Config, CopyMap, CopyRole, MirrorInfo, NewCopy, PlanStep, PoolCommand, REGION,
+};
 use crate::ids::{DiskId, MirrorId, NodeId};
+use std::cell::OnceCell;
 use std::cmp::Reverse;
-use std::ops::Range;
 
 /// The steps so far, with the configuration and the free space after them.
 pub(super) struct Draft {
     pub config: Config,
     pub space: Space,
     pub steps: Vec<PlanStep>,
+    /// See [`Config::spare_runs`], which encodes the whole configuration. Few plans need it.
+    pub spare_runs: OnceCell<usize>,
 }
 
-/// The place of a new copy: its disk, and its first region there.
-pub(super) type CopyPlace = (DiskId, u64);
+/// The place of a new copy.
+#[derive(Clone, Debug)]
+pub(super) struct CopyPlace {
+    pub disk: DiskId,
+    pub map: CopyMap,
+}
 
 pub(super) fn regions_of(mirror: &MirrorInfo) -> u64 {
     u64::from(mirror.blocks) / REGION
-}
-
-/// The regions of its disk that a copy takes.
-pub(super) fn regions_on_disk(mirror: &MirrorInfo, copy: &Member) -> Vec<Range<u64>> {
-    let areas = copy.map.areas(0..mirror.blocks);
-    areas
-        .map(|area| area.start / REGION..area.end / REGION)
-        .collect()
 }
 
 impl Draft {
@@ -35,6 +35,7 @@ impl Draft {
             config: config.clone(),
             space: Space::of(config),
             steps: Vec::new(),
+            spare_runs: OnceCell::new(),
         }
     }
 
@@ -69,24 +70,38 @@ impl Draft {
     pub(super) fn push(&mut self, step: PlanStep) {
         self.config.take_step(&step);
         self.steps.push(step);
+        self.spare_runs.take();
     }
 
-    pub(super) fn add_copy(
-        &mut self,
-        mirror: MirrorId,
-        (disk, start): CopyPlace,
-        from: Option<DiskId>,
-    ) {
-        self.space.take(
-            disk,
-            start..start + regions_of(&self.config.mirrors[&mirror]),
+    pub(super) fn add_copy(&mut self, mirror: MirrorId, place: CopyPlace, role: CopyRole) {
+        let CopyPlace { disk, map } = place;
+        self.space
+            .take_copy(&self.config.mirrors[&mirror], disk, &map);
+        self.push(
+            NewCopy {
+                mirror,
+                disk,
+                map,
+                role,
+            }
+            .into(),
         );
-        self.push(PlanStep::AddCopy {
-            mirror,
-            disk,
-            base: start * REGION,
-            from,
-        });
+    }
+
+    /// The number of further runs that the maps may have.
+    pub(super) fn spare_runs(&self) -> usize {
+        *self.spare_runs.get_or_init(|| self.config.spare_runs())
+    }
+
+    /// The place of a copy with `size` regions on one disk.
+    pub(super) fn place_on(
+        &self,
+        disk: DiskId,
+        pool_disk: &PoolDisk,
+        size: u64,
+    ) -> Option<CopyPlace> {
+        let map = pool_disk.map_for(size, || self.spare_runs())?;
+        Some(CopyPlace { disk, map })
     }
 
     pub(super) fn nodes_of(&self, disks: &[DiskId]) -> VecSet<NodeId> {
@@ -148,7 +163,7 @@ impl Draft {
 
         disks
             .into_iter()
-            .find_map(|(disk, pool_disk)| Some((*disk, pool_disk.fit(size)?)))
+            .find_map(|(disk, pool_disk)| self.place_on(*disk, pool_disk, size))
     }
 
     /// Like `place`, for a copy that replaces the one on `from`. The mirror must keep its number of
@@ -163,9 +178,9 @@ impl Draft {
         let mirror = &self.config.mirrors[&id];
         let all: Vec<DiskId> = mirror.members.iter().map(|copy| copy.disk).collect();
         let others: Vec<DiskId> = all.iter().copied().filter(|disk| *disk != from).collect();
-        let (disk, start) = self.place(space, id, &others, allows)?;
-        let after = self.domains_of(mirror, &[&others[..], &[disk]].concat());
-        (after.len() >= self.domains_of(mirror, &all).len()).then_some((disk, start))
+        let place = self.place(space, id, &others, allows)?;
+        let after = self.domains_of(mirror, &[&others[..], &[place.disk]].concat());
+        (after.len() >= self.domains_of(mirror, &all).len()).then_some(place)
     }
 
     /// Whether a mirror has exactly its copies, and all are current. Only such a mirror moves.

@@ -9,7 +9,7 @@
 //! - No mirror gets a number of 2^24 or above. The log cannot refuse that, because its commands
 //!   must keep their meaning.
 
-use super::draft::{CopyPlace, Draft, regions_of, regions_on_disk};
+use super::draft::{Draft, regions_of};
 use super::space::{DomainSpace, Space, power_below};
 use crate::config::{
     AREA_REGIONS_MAX, Applied, Choice, Command, Config, Part, PlanStep, Purpose, REGION, Sizing,
@@ -47,6 +47,10 @@ const NUMBERS_MARGIN: u32 = 1 << 20;
 
 /// The regions that each pair of nodes has in common mirrors.
 type Pairs = VecMap<(NodeId, NodeId), u64>;
+
+/// A disk, and the first region of a copy there. A new mirror needs no scattered copies, because it
+/// can be as small as the gaps.
+type GapPlace = (crate::DiskId, u64);
 
 /// A file system to create.
 #[derive(Clone, Debug)]
@@ -265,9 +269,7 @@ impl Draft {
         if draft.config.lacking().next().is_some() {
             for mirror in super::mended(config).mirrors.values() {
                 for copy in &mirror.members {
-                    for regions in regions_on_disk(mirror, copy) {
-                        draft.space.take(copy.disk, regions);
-                    }
+                    draft.space.take_copy(mirror, copy.disk, &copy.map);
                 }
             }
         }
@@ -452,12 +454,12 @@ impl Draft {
 
     /// Moves the places on absent disks to running ones of any class. A class whose running disks
     /// are partly full would otherwise give new data fewer current copies than the pool can.
-    fn avoid_absent_disks(&self, fs: FsId, size: u64, places: &mut [CopyPlace]) {
-        let is_absent = |place: &CopyPlace| !self.space.0[&place.0].serves;
+    fn avoid_absent_disks(&self, fs: FsId, size: u64, places: &mut [GapPlace]) {
+        let is_absent = |place: &GapPlace| !self.space.0[&place.0].serves;
         while let Some(absent) = places.iter().position(is_absent) {
             let whole = self.space.domain_space(&self.config, fs);
             let domain_of =
-                |place: &CopyPlace| whole.domains.get(&self.space.0[&place.0].node).copied();
+                |place: &GapPlace| whole.domains.get(&self.space.0[&place.0].node).copied();
             let mut taken = Vec::from_iter(places.iter().map(domain_of));
             taken.remove(absent);
 
@@ -483,7 +485,7 @@ impl Draft {
     /// Chooses the places of a new mirror. Running domains come first, and among them those with
     /// the most space. Where the free space is nearly equal, nodes that share little become
     /// partners, so that the rebuild of a node reads from all others.
-    fn lay_out(&self, space: &Space, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<CopyPlace>> {
+    fn lay_out(&self, space: &Space, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<GapPlace>> {
         let domain_space = space.domain_space(&self.config, fs);
         let copies = usize::from(self.config.filesystems.get(&fs)?.copies);
         let offers = space.offers(size, &domain_space);
@@ -578,5 +580,5 @@ struct Offer {
     serves: bool,
     /// The free regions of the domain.
     free_space: u64,
-    place: CopyPlace,
+    place: GapPlace,
 }

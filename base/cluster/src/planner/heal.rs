@@ -2,6 +2,7 @@
 
 use super::draft::Draft;
 use crate::VecMap;
+use crate::config::CopyRole;
 use crate::ids::{DiskId, MirrorId};
 use std::cmp::Reverse;
 
@@ -56,8 +57,8 @@ impl Draft {
                     homeless.extend((kept.len() + voids < wanted).then_some((id, kept)));
                     break;
                 };
-                self.add_copy(id, place, None);
-                kept.push(place.0);
+                kept.push(place.disk);
+                self.add_copy(id, place, CopyRole::Missing);
             }
         }
 
@@ -102,12 +103,12 @@ impl Draft {
                 let place = self.place_move(&self.space, id, *from, |_| true)?;
                 let after: Vec<DiskId> = all
                     .iter()
-                    .map(|disk| if disk == from { place.0 } else { *disk })
+                    .map(|disk| if disk == from { place.disk } else { *disk })
                     .collect();
                 (self.domains_of(&mirror, &after).len() > before).then_some((place, *from))
             };
             if let Some((place, from)) = all.iter().find_map(gains) {
-                self.add_copy(id, place, Some(from));
+                self.add_copy(id, place, CopyRole::Replaces(from));
             }
         }
     }

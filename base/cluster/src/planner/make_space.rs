@@ -1,14 +1,16 @@
 //! Moves copies away, so that a copy without a place gets one.
 //!
-//! The pool can have free space only on nodes that have a copy already, or only in gaps that are
-//! too small. The planner then empties a *window* on a suitable disk. After the moves and the
-//! zeroing, an ordinary heal finds it.
+//! The pool can have free space only on nodes that have a copy already. The planner then empties a
+//! *window* on a suitable disk. After the moves and the zeroing, an ordinary heal finds it. A
+//! window may have several parts, unless the cluster cannot scatter the copy: below
+//! `Level::GUARDS`, and if the maps have no space.
 //!
 //! Invariant: a round begins only after the last one has ended, and each round lets a mirror heal.
 //! So the rounds end.
 
-use super::draft::{Draft, regions_of, regions_on_disk};
-use crate::config::{PlanStep, REGION};
+use super::draft::{Draft, regions_of};
+use super::space::{PoolDisk, regions_on_disk};
+use crate::config::{CopyRole, PlanStep};
 use crate::ids::{DiskId, MirrorId};
 use crate::{VecMap, VecSet};
 use std::ops::Range;
@@ -25,8 +27,12 @@ struct Window {
     /// The number of regions that must move.
     cost: u64,
     disk: DiskId,
-    regions: Range<u64>,
+    parts: Vec<Range<u64>>,
     mirrors: Vec<MirrorId>,
+}
+
+fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
+    a.start < b.end && b.start < a.end
 }
 
 impl Draft {
@@ -56,10 +62,8 @@ impl Draft {
                 .find(|window| self.empty(window))
             {
                 Some(window) => {
-                    areas
-                        .entry(window.disk)
-                        .or_default()
-                        .push((window.regions, None));
+                    let on_disk = areas.entry(window.disk).or_default();
+                    on_disk.extend(window.parts.into_iter().map(|part| (part, None)));
                     emptied += 1;
                 }
                 None => {
@@ -77,7 +81,7 @@ impl Draft {
                     && self
                         .place_move(&self.space, *id, copy.disk, |_| true)
                         .is_some();
-                for regions in regions_on_disk(mirror, copy) {
+                for regions in regions_on_disk(mirror, &copy.map) {
                     let on_disk = areas.entry(copy.disk).or_default();
                     on_disk.push((regions, can_move.then_some(*id)));
                 }
@@ -112,6 +116,8 @@ impl Draft {
                 continue;
             };
 
+            windows.extend(self.scattered_window(*disk, pool_disk, areas, size));
+
             let starts: VecSet<u64> = areas
                 .iter()
                 .flat_map(|(area, _)| [area.start, area.end])
@@ -122,19 +128,9 @@ impl Draft {
                 .map(|start| start..start + size)
                 .filter(|regions| regions.end <= pool_disk.size)
             {
-                let inside = || {
-                    areas
-                        .iter()
-                        .filter(|(area, _)| area.start < regions.end && regions.start < area.end)
-                };
-                let cost = inside().map(|(area, _)| area.end - area.start).sum();
-                if let Some(mirrors) = inside().map(|(_, mirror)| *mirror).collect() {
-                    windows.push(Window {
-                        cost,
-                        disk: *disk,
-                        regions,
-                        mirrors,
-                    });
+                let inside = areas.iter().filter(|(area, _)| overlap(area, &regions));
+                if let Some(mirrors) = inside.map(|(_, mirror)| *mirror).collect() {
+                    windows.push(self.window(*disk, vec![regions], mirrors));
                 }
             }
         }
@@ -143,17 +139,66 @@ impl Draft {
         windows
     }
 
+    /// A scattered copy may reach into a window more than once, and moves as a whole.
+    fn window(&self, disk: DiskId, parts: Vec<Range<u64>>, mut mirrors: Vec<MirrorId>) -> Window {
+        let mut seen = VecSet::new();
+        mirrors.retain(|id| seen.insert(*id));
+        let sizes = mirrors
+            .iter()
+            .map(|id| regions_of(&self.config.mirrors[id]));
+        Window {
+            cost: sizes.sum(),
+            disk,
+            parts,
+            mirrors,
+        }
+    }
+
+    /// The gaps of a disk, with the places of as few regions of copies as `size` needs beside them.
+    fn scattered_window(
+        &self,
+        disk: DiskId,
+        pool_disk: &PoolDisk,
+        areas: &[Area],
+        size: u64,
+    ) -> Option<Window> {
+        let size_of = |id: &MirrorId| regions_of(&self.config.mirrors[id]);
+        let movable = VecSet::from_iter(areas.iter().filter_map(|(_, mirror)| *mirror));
+        let mut movable = Vec::from_iter(movable);
+        // An earlier window of this plan may have claimed some.
+        movable.retain(|id| self.is_settled(&self.config.mirrors[id]));
+        movable.sort_by_key(size_of);
+
+        let mut mirrors = Vec::new();
+        let mut vacated = 0;
+        let lacking = size.saturating_sub(pool_disk.in_gaps());
+        while vacated < lacking {
+            let enough = movable
+                .iter()
+                .position(|id| vacated + size_of(id) >= lacking);
+            let next = movable.remove(enough.or(movable.len().checked_sub(1))?);
+            vacated += size_of(&next);
+            mirrors.push(next);
+        }
+
+        let mut parts = pool_disk.largest_gaps(size.saturating_sub(vacated))?;
+        let moving = areas
+            .iter()
+            .filter(|(_, id)| id.is_some_and(|id| mirrors.contains(&id)));
+        parts.extend(moving.map(|(area, _)| area.clone()));
+        let is_useful = !mirrors.is_empty() && parts.len() <= self.spare_runs();
+        is_useful.then(|| self.window(disk, parts, mirrors))
+    }
+
     /// Whether a step of this plan puts a copy into a window.
     fn fills(&self, step: &PlanStep, window: &Window) -> bool {
-        let PlanStep::AddCopy {
-            mirror, disk, base, ..
-        } = step
-        else {
+        let Some(copy) = step.new_copy().filter(|copy| copy.disk == window.disk) else {
             return false;
         };
-        let start = base / REGION;
-        let size = regions_of(&self.config.mirrors[mirror]);
-        *disk == window.disk && start < window.regions.end && window.regions.start < start + size
+        let taken = regions_on_disk(&self.config.mirrors[&copy.mirror], &copy.map);
+        taken
+            .iter()
+            .any(|area| window.parts.iter().any(|part| overlap(area, part)))
     }
 
     /// Moves all copies out of a window, or none. Nothing else in this plan uses the window
@@ -171,17 +216,19 @@ impl Draft {
                 .is_settled(mirror)
                 .then(|| self.place_move(&space, *id, window.disk, |_| true))
                 .flatten();
-            let Some((disk, start)) = place else {
+            let Some(place) = place else {
                 return false;
             };
-            space.take(disk, start..start + regions_of(mirror));
-            places.push((*id, (disk, start)));
+            space.take_copy(mirror, place.disk, &place.map);
+            places.push((*id, place));
         }
 
         for (id, place) in places {
-            self.add_copy(id, place, Some(window.disk));
+            self.add_copy(id, place, CopyRole::Replaces(window.disk));
         }
-        self.space.take(window.disk, window.regions.clone());
+        for part in &window.parts {
+            self.space.take(window.disk, part.clone());
+        }
         true
     }
 }

@@ -1,6 +1,8 @@
 //! The free space of the pool, and how much of it a file system can use. Sizes are in regions.
 
-use crate::config::{Config, Part, Purpose, REGION, capacity, free_space_on};
+use crate::config::{
+    Config, CopyMap, MirrorInfo, Part, Purpose, REGION, Runs, capacity, free_space_on,
+};
 use crate::ids::{DiskId, FsId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
@@ -37,6 +39,14 @@ fn pieces(mut gap: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
     })
 }
 
+/// The regions of its disk that a copy takes.
+pub(super) fn regions_on_disk(mirror: &MirrorInfo, map: &CopyMap) -> Vec<Range<u64>> {
+    let areas = map.areas(0..mirror.blocks);
+    areas
+        .map(|area| area.start / REGION..area.end / REGION)
+        .collect()
+}
+
 impl PoolDisk {
     /// Where a copy fits best. Small copies stay together in aligned pieces, so that large gaps
     /// stay whole.
@@ -49,6 +59,38 @@ impl PoolDisk {
             .min()
             .or_else(|| wide().map(|gap| (gap.end - gap.start, gap.start)).min())
             .map(|(_, start)| start)
+    }
+
+    /// The places of a copy: one gap if possible, or else the largest ones. Those keep the order of
+    /// the disk, so that a stream seeks only forwards. `runs_max` limits their number.
+    pub(super) fn map_for(&self, size: u64, runs_max: impl FnOnce() -> usize) -> Option<CopyMap> {
+        if let Some(start) = self.fit(size) {
+            return Some(CopyMap::contiguous(start * REGION));
+        }
+
+        let mut parts = self.largest_gaps(size)?;
+        parts.sort_unstable_by_key(|part| part.start);
+        if parts.len() > runs_max() {
+            return None;
+        }
+        Runs::on_regions(parts).map(CopyMap::scattered)
+    }
+
+    /// Takes this many regions from the largest gaps; `None` if the disk has fewer.
+    pub(super) fn largest_gaps(&self, size: u64) -> Option<Vec<Range<u64>>> {
+        let mut gaps = self.gaps.clone();
+        gaps.sort_by_key(|gap| Reverse(gap.end - gap.start));
+
+        let mut parts = Vec::new();
+        let mut rest = size;
+        for gap in gaps {
+            let taken = rest.min(gap.end - gap.start);
+            if taken > 0 {
+                parts.push(gap.start..gap.start + taken);
+                rest -= taken;
+            }
+        }
+        (rest == 0).then_some(parts)
     }
 
     pub(super) fn take(&mut self, area: Range<u64>) {
@@ -68,7 +110,7 @@ impl PoolDisk {
         self.free + self.lent
     }
 
-    fn in_gaps(&self) -> u64 {
+    pub(super) fn in_gaps(&self) -> u64 {
         self.gaps.iter().map(|gap| gap.end - gap.start).sum()
     }
 
@@ -122,6 +164,13 @@ impl Space {
         self.0
             .entry(disk)
             .and_modify(|pool_disk| pool_disk.take(area));
+    }
+
+    /// Takes the places of a copy of a mirror.
+    pub(super) fn take_copy(&mut self, mirror: &MirrorInfo, disk: DiskId, map: &CopyMap) {
+        for regions in regions_on_disk(mirror, map) {
+            self.take(disk, regions);
+        }
     }
 
     /// Counts the regions of a stand-in as space for writers.

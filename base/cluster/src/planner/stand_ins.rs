@@ -12,6 +12,7 @@
 
 use super::draft::{CopyPlace, Draft, regions_of};
 use super::space::Space;
+use crate::config::CopyRole;
 use crate::config::{Command, Config, Member, MemberState, PlanStep, REGION};
 use crate::ids::{DiskId, MirrorId};
 use crate::{VecMap, VecSet};
@@ -92,11 +93,9 @@ pub fn stand_ins(
             }
 
             match draft.place_stand_in(id, &present, &limits) {
-                Ok((disk, start)) => {
-                    limits.spend(disk, mirror.blocks.into());
-                    draft.space.take(disk, start..start + regions_of(mirror));
-                    let base = start * REGION;
-                    draft.push(PlanStep::AddStandIn(id, disk, base));
+                Ok(place) => {
+                    limits.spend(place.disk, mirror.blocks.into());
+                    draft.add_copy(id, place, CopyRole::StandIn);
                 }
                 Err(obstacle) => {
                     unhealed.insert(id, obstacle);

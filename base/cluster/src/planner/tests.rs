@@ -7,6 +7,7 @@ use crate::ids::{DiskId, FsId, Incarnation, MirrorId, NodeId};
 use crate::testing::Rng;
 
 mod classes;
+mod scattered;
 mod stand_ins;
 
 const FS: FsId = FsId(1);
@@ -528,7 +529,11 @@ fn no_writer_waits_for_a_stuck_move() {
     let [from, partner] = [0, 1].map(|at| config.mirrors[&mirror].members[at].disk);
     let mut draft = Draft::of(&config);
     let place = draft.place_move(&draft.space, mirror, from, |_| true);
-    draft.add_copy(mirror, place.unwrap(), Some(from));
+    draft.add_copy(
+        mirror,
+        place.unwrap(),
+        crate::config::CopyRole::Replaces(from),
+    );
     assert!(run(&mut config, draft.command().unwrap()));
 
     down(&mut config, NodeId(partner.0));

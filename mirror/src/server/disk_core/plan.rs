@@ -3,9 +3,10 @@
 //!
 //! Excludes: making the batch visible (`apply`).
 
-use super::{DiskCore, Incoming, counter};
+use super::{DiskCore, Incoming, MapBug, counter};
 use crate::api::Version;
 use crate::format::log::{BATCH_BLOCKS_MAX, LogSlot, Record, RecordKind, Skipped};
+use crate::format::places::SlotPlaces;
 use crate::format::{Addr, Checksum, FEATURE_ONE_FLUSH, TagEntry};
 use crate::message::{Slot, WriteHead, WriteMode};
 use bytes::Bytes;
@@ -269,7 +270,17 @@ impl DiskCore {
                 skipped: layout.skipped,
                 heard: std::mem::take(&mut heard),
             };
-            let (head, sum) = record.encode(&self.uuid, &chain);
+            let (head, sum) =
+                if self.has_bug(MapBug::UnmarkedRecords) && record.places.are_scattered() {
+                    let places = SlotPlaces::default();
+                    Record {
+                        places,
+                        ..record.clone()
+                    }
+                    .encode(&self.uuid, &chain)
+                } else {
+                    record.encode(&self.uuid, &chain)
+                };
             log_blocks += record.blocks();
             plan.parts.push(head);
             plan.parts.append(&mut layout.payload);
@@ -317,7 +328,10 @@ impl DiskCore {
             let goes_home =
                 applied && write.may_bypass(slot) && self.is_home_vacant(planned, addr, now);
             if goes_home {
-                layout.send_home(i, addr);
+                let by_index = self
+                    .has_bug(MapBug::JoinsByIndex)
+                    .then_some(slot.index.into());
+                layout.send_home(i, by_index.unwrap_or(addr));
             }
             if applied {
                 planned.note(addr, slot);

@@ -5,7 +5,7 @@
 
 use super::sources::facts;
 use super::{Client, RETRY, digests_of};
-use crate::api::{MirrorError, Origin, Version, WriteGroup};
+use crate::api::{MirrorError, Origin, REGION_BLOCKS, Version, WriteGroup};
 use crate::client::window::Window;
 use crate::client::{ClientCore, Output, Target};
 use crate::contents::count_blocks;
@@ -396,6 +396,13 @@ impl Client {
             assert!(
                 is_whole && write.block.mirror == mirror,
                 "a group's writes are whole blocks of one mirror"
+            );
+
+            // A scattered copy would refuse the group for ever.
+            debug_assert!(
+                write.data.is_some()
+                    || write.len <= REGION_BLOCKS - write.block.index % REGION_BLOCKS,
+                "a write without contents lies in one region"
             );
 
             let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));

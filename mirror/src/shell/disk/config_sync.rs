@@ -17,9 +17,9 @@ use super::Disk;
 use crate::shell::config_copy::Carried;
 use crate::shell::devices::patient::Condition;
 use crate::shell::tasks::Tasks;
-use cluster::config::Config;
+use cluster::config::{Config, PoolCommand};
 use cluster::node::StorePosition;
-use cluster::{Cluster, DiskId, View, watch};
+use cluster::{Cluster, Command, DiskId, View, watch};
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -27,6 +27,9 @@ use std::time::Duration;
 /// The pause between two writes that no caller waits for. Changes come in bursts when copies catch
 /// up.
 const PAUSE: Duration = Duration::from_millis(250);
+
+/// The pause before a disk reports its space again.
+const REPORT_RETRY: Duration = Duration::from_secs(10);
 
 /// The progress of the task that writes one disk's copy.
 pub(super) struct Rounds {
@@ -127,6 +130,26 @@ pub(crate) fn follow(
             }
         }
     });
+}
+
+/// Tells the cluster how much space a disk has for the configuration, whenever it wants to know.
+pub(crate) async fn report_space(id: DiskId, disk: Arc<Disk>, cluster: Arc<dyn Cluster>) {
+    let mut views = cluster.view();
+    let is_wanted = |view: &Arc<View>| view.member && view.config.awaits_config_space_of(id);
+    while views.wait_for(is_wanted).await.is_ok() {
+        match Carried::read(&*disk.device()).await {
+            Ok(carried) => {
+                let report = Command::Pool(PoolCommand::NoteConfigSpace(id, carried.space_bytes()));
+                if let Err(error) = cluster.propose(report).await {
+                    tracing::warn!(
+                        "cannot report the space for the configuration on {id}: {error}"
+                    );
+                }
+            }
+            Err(error) => tracing::warn!("cannot read the label of {id}: {error}"),
+        }
+        tokio::time::sleep(REPORT_RETRY).await;
+    }
 }
 
 /// Only a member knows that its configuration is current.

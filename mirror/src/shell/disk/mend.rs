@@ -13,7 +13,7 @@ use crate::api::BlockDevice;
 use crate::format::halves::COPIES;
 use crate::format::legacy::upgrade_labels;
 use crate::format::scrub::ScrubRecord;
-use crate::format::{Label, read_label_copy, write_zeros};
+use crate::format::{FEATURE_SCATTERED, Label, read_label_copy, write_zeros};
 use crate::server::disk_core::{DiskCore, Plan};
 use crate::shell::devices::patient::PatientDevice;
 use cluster::Epoch;
@@ -110,7 +110,31 @@ impl Disk {
         if self.with(fits) {
             return Ok(());
         }
-        let mut label = self.with(|core| core.label().clone());
+        let label = self.with(|core| core.label().clone());
+        self.write_label_for_batch(label).await
+    }
+
+    /// Gives the disk its feature before its first write to a scattered copy. An offline repair
+    /// needs that too, and no older program can run a cluster that has such a copy.
+    pub(super) async fn allow_scattered_records(&self, plan: &Plan) -> io::Result<()> {
+        let mut records = plan.records.iter();
+        if !records.any(|(record, ..)| record.places.are_scattered())
+            || self.with(|core| core.label().features & FEATURE_SCATTERED != 0)
+        {
+            return Ok(());
+        }
+
+        let _labelling = self.labelling.lock().await;
+        for _ in 0..COPIES {
+            let mut label = self.with(|core| core.label().clone());
+            label.features |= FEATURE_SCATTERED;
+            self.write_label_for_batch(label).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the next label durable. The caller must hold `labelling`.
+    async fn write_label_for_batch(&self, mut label: Label) -> io::Result<()> {
         label.generation += 1;
         let at = label.generation % COPIES;
         // This must not wait for the HDD behind a front.

@@ -4,6 +4,7 @@ use super::Mirror;
 use crate::api::REGION_BLOCKS;
 use crate::format::Addr;
 use crate::format::summary::REGION;
+use crate::server::disk_core::MapBug;
 use crate::shell::disk::Disk;
 use cluster::{BoxFuture, DiskId};
 
@@ -31,6 +32,13 @@ impl Mirror {
     pub fn plant_blank_damage(&self) {
         for (_, disk) in self.server.disks() {
             disk.with(|core| core.hides_damaged_tags = true);
+        }
+    }
+
+    /// Plants a bug in the open disks.
+    pub fn plant_map_bug(&self, bug: MapBug) {
+        for (_, disk) in self.server.disks() {
+            disk.with(|core| core.map_bug = Some(bug));
         }
     }
 

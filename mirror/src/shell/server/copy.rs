@@ -6,6 +6,7 @@
 use crate::api::REGION_BLOCKS;
 use crate::format::{Addr, TagEntry};
 use crate::message::{WriteHead, WriteMode};
+use crate::server::disk_core::MapBug;
 use crate::shell::disk::{Disk, Faulted, Got, ReadEffort, Unread};
 use cluster::Epoch;
 use cluster::config::{CopyMap, MemberState, Piece};
@@ -101,6 +102,15 @@ impl Copy {
         first: u32,
         count: u32,
     ) -> Result<Vec<Option<TagEntry>>, Faulted> {
+        if cfg!(debug_assertions)
+            && self
+                .disk
+                .with(|core| core.has_bug(MapBug::TagsAcrossBorders))
+            && let Some(addr) = self.map.addr(first)
+        {
+            return self.disk.tags(addr, count).await;
+        }
+
         let unwritten = Some(TagEntry::default());
         let mut entries = Vec::new();
         for piece in self.map.pieces(first..first + count) {

@@ -5,6 +5,7 @@ use crate::api::REGION_BLOCKS;
 use crate::format::block_checksum;
 use crate::format::summary::{Fingerprint, fingerprint_of};
 use crate::message::{FINGERPRINTS_MAX, InspectionDepth, Reply};
+use crate::server::disk_core::MapBug;
 use crate::server::governor::Chore;
 use crate::shell::disk::{Faulted, Got, ReadEffort};
 use cluster::MirrorId;
@@ -19,6 +20,11 @@ impl Copy {
         let regions = region..wanted_end.min(self.blocks.div_ceil(REGION_BLOCKS));
         self.disk.with(|core| {
             let fingerprint = |number| match self.region_of(number * REGION_BLOCKS) {
+                Some(region) if core.has_bug(MapBug::FingerprintsAcrossBorders) => {
+                    let next = self.map.addr(region.indexes().end);
+                    core.summary
+                        .fingerprint(region.area().start..next.unwrap_or(region.area().end))
+                }
                 Some(region) => core.summary.fingerprint(region.area()),
                 None => fingerprint_of(&[]),
             };

@@ -388,7 +388,7 @@ impl CrossChecks {
         let holds_drops_back = steps.len() < all.len();
         if holds_drops_back {
             // The plan's moves rely on its removals, so they wait too. Missing copies do not.
-            steps.retain(|step| !matches!(step, PlanStep::AddCopy { from: Some(_), .. }));
+            steps.retain(|step| !step.is_move());
         }
 
         // A stand-in must stay if the staying copy has unreadable blocks. Writers would wait for

@@ -43,6 +43,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::node::StorePosition",
     "cluster::Config.background",
     "cluster::Config.classes",
+    "cluster::Config.config_space",
     "cluster::Config.drains",
     "cluster::Config.events",
     "cluster::Config.kept_copies",
@@ -71,6 +72,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::config::Snapshots.sites",
     "cluster::config::Snapshots.target_places",
     "cluster::config::Snapshots.tenancies",
+    "cluster::config::StoredMaps",
     "cluster::config::StoredScopes",
     // Streams, and what their receiver stores.
     "fs::transfer::record::Record",

@@ -174,7 +174,12 @@ fn a_stand_in_names_no_side() {
     config.mirrors.retain(|id, _| *id == M);
     stop_second(&mut config);
     start_second(&mut config);
-    config.add_copy(M, stand_in, 0, config.epoch);
+    config.add_copy(
+        M,
+        stand_in,
+        crate::config::CopyMap::contiguous(0),
+        config.epoch,
+    );
     config.stand_ins.mark(M, stand_in);
     config.set_state(M, stand_in, MemberState::InSync);
     config.note_synced(M, stand_in);

@@ -12,7 +12,7 @@
 //!   So the balancing ends.
 
 use super::heal::Wanted;
-use crate::config::{Config, Member, MemberState};
+use crate::config::{Config, CopyMap, Member, MemberState};
 use crate::ids::{MirrorId, REGION_BLOCKS};
 
 /// Gaps below this part of an average disk are not worth a move.
@@ -26,9 +26,12 @@ enum Step {
 impl Config {
     pub(in crate::config::legacy) fn balance(&mut self) {
         match self.next_step() {
-            Some(Step::Add(wanted)) => {
-                self.add_copy(wanted.mirror, wanted.disk, wanted.base, self.epoch.next())
-            }
+            Some(Step::Add(wanted)) => self.add_copy(
+                wanted.mirror,
+                wanted.disk,
+                CopyMap::contiguous(wanted.base),
+                self.epoch.next(),
+            ),
             Some(Step::Drop(mirror)) => self.drop_worst_copy(mirror),
             None => return,
         }

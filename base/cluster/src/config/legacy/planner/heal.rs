@@ -2,7 +2,7 @@
 
 use super::layout;
 use crate::config::areas::Free;
-use crate::config::{Applied, Config, Drainee, Member, MemberState, Waste, refuse};
+use crate::config::{Applied, Config, CopyMap, Drainee, Member, MemberState, Waste, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
@@ -89,7 +89,12 @@ impl Config {
                 .map_or(0, |mirror| self.old_lacks(mirror))
             {
                 let Some(wanted) = self.place(id) else { break };
-                self.add_copy(wanted.mirror, wanted.disk, wanted.base, epoch);
+                self.add_copy(
+                    wanted.mirror,
+                    wanted.disk,
+                    CopyMap::contiguous(wanted.base),
+                    epoch,
+                );
                 made = true;
             }
         }
