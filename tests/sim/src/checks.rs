@@ -194,6 +194,11 @@ impl World {
                         continue;
                     };
 
+                    if matches!(member.map.form(), cluster::config::MapForm::Scattered(_))
+                        && member.map.addr(0) > member.map.addr(from)
+                    {
+                        self.cover("descending regions");
+                    }
                     let mut copy = Vec::new();
                     for area in member.map.areas(from..to) {
                         copy.extend(mirror.copy_of(member.disk, area).await);

@@ -40,6 +40,7 @@ pub mod registers;
 pub mod resource_groups;
 mod reverts;
 mod rollbacks;
+mod scatter;
 pub mod sectors;
 #[cfg(test)]
 mod seeks;
@@ -255,6 +256,10 @@ pub enum Planted {
     TrustedColdStarts,
     /// A node that knows of its restore trusts its disks, so the leader gives their partners up.
     TrustedImages,
+    /// A record of the log does not say that its copy is scattered.
+    UnmarkedRecords,
+    /// The fingerprint of a region covers the addresses up to those of the next region.
+    FingerprintsAcrossBorders,
 }
 
 impl Planted {
@@ -262,6 +267,14 @@ impl Planted {
     #[must_use]
     pub fn all() -> &'static [Planted] {
         Planted::value_variants()
+    }
+
+    fn map_bug(self) -> Option<mirror::MapBug> {
+        match self {
+            Planted::UnmarkedRecords => Some(mirror::MapBug::UnmarkedRecords),
+            Planted::FingerprintsAcrossBorders => Some(mirror::MapBug::FingerprintsAcrossBorders),
+            _ => None,
+        }
     }
 
     fn needs_fronts(self) -> bool {
@@ -341,6 +354,9 @@ impl Planted {
         // These seeds have fronts, also in the run without the bug.
         let seed = if self.needs_fronts() {
             65 * seed + 10
+        } else if self.map_bug().is_some() {
+            // These have scattered mirrors of several regions.
+            16 * seed
         } else if mode == Mode::Sectors {
             sectors::seed_for_move_beside_bad_tags(seed)
         } else {
@@ -433,6 +449,20 @@ fn has_structures_apart(plan: &Plan) -> bool {
     suits && plan.pooled && plan.planted.is_none() && plan.seed % 3 == 1
 }
 
+/// Each second group of four seeds scatters all copies. The modes choose by seeds that lie closer.
+fn scatters_copies(plan: &Plan) -> bool {
+    plan.seed % 8 < 4 && plan.planted.is_none_or(|bug| bug.map_bug().is_some())
+}
+
+/// Half of those runs have mirrors of several regions, if their mode needs no full pool.
+fn has_large_mirrors(plan: &Plan) -> bool {
+    let suits = matches!(
+        plan.mode,
+        Mode::Exact | Mode::Concurrent | Mode::Linear | Mode::Snapshots | Mode::Rollbacks
+    );
+    suits && scatters_copies(plan) && plan.seed % 16 < 8
+}
+
 /// Runs a plan.
 ///
 /// # Errors
@@ -449,6 +479,11 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         if plan.pooled {
             options.disk_blocks *= world::POOL_FACTOR;
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
+        }
+
+        options.scatters_copies = scatters_copies(plan);
+        if has_large_mirrors(plan) {
+            options.disk_blocks = scatter::DISK_BLOCKS;
         }
 
         // One run in five begins beside a node of the last release.

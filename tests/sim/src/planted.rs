@@ -141,6 +141,7 @@ impl Planted {
             {
                 Err(NEEDS_ASSERTIONS)
             }
+            None if self.map_bug().is_some() && !cfg!(debug_assertions) => Err(NEEDS_ASSERTIONS),
             _ => Ok(()),
         }
     }

@@ -97,6 +97,7 @@ impl SectorSweep {
             has_fronts: needs_fronts || rng.percent(FRONTS_PERCENT),
             moves_fronts: false,
             planted: self.planted,
+            scatters_copies: self.seed.is_multiple_of(2),
             ..WorldOptions::new(self.seed, nodes)
         };
         let template = match self.templates.entry((cell.disks(), options.has_fronts)) {

@@ -52,6 +52,7 @@ pub(super) struct StackOptions {
     /// they overflow.
     pub has_defaults: bool,
     pub slowdown: u32,
+    pub scatters_copies: bool,
     pub saved_locks: sld::SavedLocks,
 }
 
@@ -70,6 +71,7 @@ impl Stack {
             taps,
             has_defaults,
             slowdown,
+            scatters_copies,
             saved_locks,
         } = options;
 
@@ -108,6 +110,10 @@ impl Stack {
         };
         let healing_wait_s = taps.lock().healing.wait_s;
         let watched = (cluster.clone(), taps.clone());
+        let mut cluster: Arc<dyn Cluster> = cluster;
+        if scatters_copies {
+            cluster = Arc::new(super::scatter::Scattering(cluster));
+        }
         let parts = Parts {
             between: Box::new(Tap {
                 me: cluster.local(),
@@ -136,6 +142,9 @@ impl Stack {
         let node = Node::start(parts).await.map_err(|e| e.message)?;
         if planted == Some(Planted::LaggingSummaries) {
             node.mirror().plant_lagging_summaries();
+        }
+        if let Some(bug) = planted.and_then(Planted::map_bug) {
+            node.mirror().plant_map_bug(bug);
         }
         if planted == Some(Planted::BlankDamage) {
             node.mirror().plant_blank_damage();

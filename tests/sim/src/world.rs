@@ -80,6 +80,8 @@ pub struct WorldOptions {
     pub level: Level,
     /// The wait of the healing; `None` for the default, which outlasts every run.
     pub healing_wait_s: Option<u32>,
+    /// Whether all copies are scattered, as far as the level allows.
+    pub scatters_copies: bool,
 }
 
 impl WorldOptions {
@@ -112,6 +114,7 @@ impl WorldOptions {
             slowdown: 1,
             level: Level::OWN,
             healing_wait_s: None,
+            scatters_copies: false,
         }
     }
 }
@@ -158,6 +161,7 @@ pub struct World {
     pub(super) nodes: Vec<Machine>,
     pub(super) fs: FsId,
     pub(super) planted: Option<Planted>,
+    scatters_copies: bool,
     pub(super) taps: Arc<Mutex<Taps>>,
     has_defaults: bool,
     slowdown: u32,
@@ -231,6 +235,7 @@ impl World {
             nodes: Vec::new(),
             fs: FsId(1),
             planted: options.planted,
+            scatters_copies: options.scatters_copies,
             taps: Arc::default(),
             has_defaults: options.has_defaults,
             slowdown: options.slowdown,
@@ -411,6 +416,7 @@ impl World {
             taps: self.taps.clone(),
             has_defaults,
             slowdown: self.slowdown,
+            scatters_copies: self.scatters_copies,
             saved_locks: std::mem::take(saved_locks),
         };
         process.stack = Some(
