@@ -49,6 +49,15 @@ impl KeptCopies {
         self.mirrors.keys().copied()
     }
 
+    /// Those mirrors, each with only its kept copies.
+    pub(super) fn infos(&self) -> impl Iterator<Item = (&MirrorId, &MirrorInfo)> {
+        self.mirrors.iter().map(|(id, kept)| (id, &kept.info))
+    }
+
+    pub(super) fn info_mut(&mut self, id: MirrorId) -> Option<&mut MirrorInfo> {
+        Some(&mut self.mirrors.get_mut(&id)?.info)
+    }
+
     /// The disk of each kept copy.
     pub fn disks(&self) -> impl Iterator<Item = DiskId> {
         self.mirrors.values().flat_map(KeptMirror::disks)

@@ -369,11 +369,12 @@ impl StoredMaps {
 impl Config {
     /// All mirrors whose members have maps.
     fn mirrors_with_places(&self) -> impl Iterator<Item = (&MirrorId, &MirrorInfo)> {
-        self.mirrors.iter()
+        self.mirrors.iter().chain(self.kept_copies.infos())
     }
 
     fn mirror_with_places_mut(&mut self, id: MirrorId) -> Option<&mut MirrorInfo> {
-        self.mirrors.get_mut(&id)
+        let in_use = self.mirrors.get_mut(&id);
+        in_use.or_else(|| self.kept_copies.info_mut(id))
     }
 }
 
