@@ -10,7 +10,7 @@
 
 use super::draft::{Draft, regions_of};
 use super::space::{PoolDisk, regions_on_disk};
-use crate::config::{CopyRole, PlanStep};
+use crate::config::{CopyRole, PlanStep, REGION};
 use crate::ids::{DiskId, MirrorId};
 use crate::{VecMap, VecSet};
 use std::ops::Range;
