@@ -681,7 +681,9 @@ impl Inode {
     /// # Panics
     /// If the body or the tail is longer than its area.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = vec![0; BLOCK_SIZE];
+        // The block grows part by part, so that the body's bytes are written only once.
+        let mut bytes = Vec::with_capacity(BLOCK_SIZE);
+        bytes.resize(BODY_AT, 0);
         put_header(&mut bytes, magic::INODE, Kind::Inode, self.ino.block());
         put_u64(&mut bytes, HEADER_LEN, self.generation);
         put_u32(&mut bytes, offset::MODE, self.mode);
@@ -721,14 +723,16 @@ impl Inode {
                 );
                 bytes[offset::BODY_KIND] = 1;
                 put_u16(&mut bytes, offset::BODY_LEN, data.len() as u16);
-                bytes[BODY_AT..BODY_AT + data.len()].copy_from_slice(data);
+                bytes.extend_from_slice(data);
             }
             Body::Tree(root) => {
                 bytes[offset::BODY_KIND] = 2;
-                bytes[BODY_AT..BODY_AT + BODY_LEN].copy_from_slice(root.bytes());
+                bytes.extend_from_slice(root.bytes());
+                assert_eq!(bytes.len(), TAIL_AT, "a root fills the body");
             }
         }
 
+        bytes.resize(BLOCK_SIZE, 0);
         self.encode_tail(&mut bytes);
         Bytes::from(bytes)
     }
