@@ -56,6 +56,7 @@ mod moves;
 mod needs;
 mod nodes;
 mod older_copies;
+mod outlived_disks;
 mod pool;
 mod rejoin;
 mod release;
@@ -217,6 +218,9 @@ pub struct Config {
     /// The absent copies of released mirrors, which a revert may want back.
     #[serde(skip)]
     pub kept_copies: KeptCopies,
+    /// See [`Config::excusable_for_collector`].
+    #[serde(skip)]
+    pub outlived_disks: VecSet<DiskId>,
     /// The bytes that the disks have for their copies of the configuration, as far as reported.
     #[serde(skip)]
     pub config_space: VecMap<DiskId, u64>,

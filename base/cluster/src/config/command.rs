@@ -368,6 +368,7 @@ impl Config {
                     for n in self.nodes.values_mut().filter(|n| n.up) {
                         n.recovered = *epoch;
                     }
+                    self.note_outlived_disks();
                 }
                 Ok(Applied::Ok)
             }

@@ -506,6 +506,7 @@ impl Config {
     pub(super) fn note_synced(&mut self, mirror: MirrorId, disk: DiskId) {
         let next = self.epoch.next();
         self.rollbacks.synced.insert(disk, next);
+        self.outlived_disks.remove(&disk);
         if let Some(filled) = self.rollbacks.filled.get_mut(&(mirror, disk)) {
             filled.get_or_insert(next);
         }

@@ -36,6 +36,7 @@ const LAPSES: u32 = 44;
 const LIMIT_KINDS: u32 = 47;
 const SHARED_MAPPINGS: u32 = 48;
 const INODE_NUMBERS: u32 = 49;
+const OUTLIVED_DISKS: u32 = 53;
 const KEPT_COPIES: u32 = 54;
 /// This follows all sections that have members, because it completes these.
 const MAPS: u32 = 60;
@@ -97,6 +98,9 @@ impl Config {
         }
         if self.stand_ins != super::StandIns::default() {
             tagged.insert(STAND_INS, postcard::to_vec(&self.stand_ins)?);
+        }
+        if !self.outlived_disks.is_empty() {
+            tagged.insert(OUTLIVED_DISKS, postcard::to_vec(&self.outlived_disks)?);
         }
         if self.kept_copies != super::KeptCopies::default() {
             tagged.insert(KEPT_COPIES, postcard::to_vec(&self.kept_copies)?);
@@ -224,6 +228,7 @@ impl Config {
             OLDER_COPIES => self.older_copies = postcard::from_bytes(section)?,
             LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(section)?,
             STAND_INS => self.stand_ins = postcard::from_bytes(section)?,
+            OUTLIVED_DISKS => self.outlived_disks = postcard::from_bytes(section)?,
             KEPT_COPIES => self.kept_copies = postcard::from_bytes(section)?,
             MAPS => postcard::from_bytes::<StoredMaps>(section)?.apply_to(self),
             CONFIG_SPACE => self.config_space = postcard::from_bytes(section)?,

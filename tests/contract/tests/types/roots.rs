@@ -50,6 +50,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::Config.level",
     "cluster::Config.lost_blocks",
     "cluster::Config.older_copies",
+    "cluster::Config.outlived_disks",
     "cluster::Config.pool",
     "cluster::Config.retention",
     "cluster::Config.returns",

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - It works only while each copy of the file system is current, or has been absent for longer
-//!   than the wait of the healing.
+//!   than the wait of the healing. An absent copy that may be the better one has no such excuse,
+//!   because its files would look like leaks.
 //! - After an accepted loss, it waits for the repair and for `pulsar losses ack`.
 //! - It holds the collector's token for one batch at a time. So a command's run or a repair takes
 //!   precedence.
@@ -140,9 +141,10 @@ impl Sweep {
     }
 }
 
-fn has_copies_except(config: &Config, fs: FsId, overdue: &Absentees) -> bool {
+fn may_sweep(config: &Config, fs: FsId, overdue: &Absentees) -> bool {
+    let excused = config.excusable_for_collector(overdue);
     let mut mirrors = config.mirrors.iter().filter(|(_, mirror)| mirror.fs == fs);
-    mirrors.all(|(id, _)| config.has_copies_except(*id, overdue))
+    mirrors.all(|(id, _)| config.has_copies_except(*id, &excused))
 }
 
 /// The first block at or after `from` that a node must sweep.
@@ -242,7 +244,7 @@ pub(crate) async fn run(topic: Arc<SpaceTopic>, quiet: Duration) {
         for (id, info) in config
             .filesystems
             .iter()
-            .filter(|(id, info)| info.formatted && has_copies_except(&config, **id, &overdue))
+            .filter(|(id, info)| info.formatted && may_sweep(&config, **id, &overdue))
         {
             if changed.elapsed() < quiet || !topic.base.cluster().lease_valid() {
                 break;
@@ -352,14 +354,40 @@ mod tests {
             epoch: config.epoch,
         });
         config.apply(&Command::DiskFault { disk });
-        assert!(!has_copies_except(&config, FsId(1), &Absentees::default()));
-        assert!(has_copies_except(&config, FsId(1), &config.absentees()));
+        config.apply(&Command::Recovered {
+            epoch: config.epoch,
+        });
+        assert!(!may_sweep(&config, FsId(1), &Absentees::default()));
+        assert!(may_sweep(&config, FsId(1), &config.absentees()));
         assert_eq!(count_sweeps(&config), 1);
 
         for mirror in config.mirrors.values_mut() {
             mirror.members.retain(|copy| copy.disk != disk);
         }
         assert_eq!(count_sweeps(&config), 1);
+    }
+
+    /// The first node may have started from an image, which only the missing disk could tell.
+    #[test]
+    fn no_sweep_trusts_a_possible_image() {
+        let mut config = reports::testing::three();
+        config.apply(&Command::Recovered {
+            epoch: config.epoch,
+        });
+        let node = NodeId(1);
+        config.apply(&Command::NodeUp {
+            node,
+            incarnation: Incarnation(9),
+            addr: config.nodes[&node].addr.clone(),
+        });
+        config.apply(&Command::DiskMissing { disk: DiskId(2) });
+        config.apply(&Command::Recovered {
+            epoch: config.epoch,
+        });
+
+        let overdue = config.absentees();
+        assert!(config.has_copies_except(MirrorId(1), &overdue));
+        assert!(!may_sweep(&config, FsId(1), &overdue));
     }
 
     #[test]
