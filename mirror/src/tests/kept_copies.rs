@@ -71,3 +71,32 @@ async fn a_revived_mirror_has_its_blocks() {
     let own = completions.iter().find(|seen| seen.mirror == TRIMMED);
     assert_eq!(own.unwrap().groups, 2, "the numbers have begun again");
 }
+
+/// A recovery that ended without the disk would count as its comparison.
+#[tokio::test(start_paused = true)]
+async fn recoveries_wait_for_disks_with_kept_copies() {
+    let mut world = World::new(1, 3, 2).await;
+    let fs = FsId(1);
+    let disk = DiskId(3);
+    apply(&world, Command::FsFormatted { fs }).await;
+    apply(&world, Command::Pool(PoolCommand::SetLimit(fs, None))).await;
+    apply(&world, Command::DiskMissing { disk }).await;
+    let release = PoolCommand::ReleaseBesideAbsent {
+        revision: world.group.config().revision(),
+        mirrors: [TRIMMED, MirrorId(3)].into(),
+    };
+    apply(&world, Command::Pool(release)).await;
+    assert!(world.group.config().copies_on(&[disk].into()).is_empty());
+
+    world.crash(3, 1);
+    let cluster = world.group.up(NodeId(3));
+    let without_disk = Mirror::start(cluster, Vec::new(), MirrorOptions::default());
+    let without_disk = without_disk.await.unwrap();
+    apply(&world, Command::DiskFound { disk }).await;
+    assert!(world.group.config().kept_copies.contains(TRIMMED, disk));
+
+    drop(without_disk);
+    world.crash(3, 2);
+    world.up(3).await;
+    until(|| world.group.config().disks[&disk].waste.is_empty()).await;
+}

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::config::{
-    Absentees, Applied, Command, Comparison, Drainee, Gap, HeldCopy, Level, PoolCommand, Position,
-    Rollback, RollbackCommand, UsedNumbers,
+    Absentees, Applied, Command, Comparison, CopyMap, Drainee, Gap, HeldCopy, Level, PoolCommand,
+    Position, Rollback, RollbackCommand, Runs, UsedNumbers,
 };
 use crate::ids::{NodeId, REGION_BLOCKS};
 use crate::testing::test_config;
@@ -44,7 +44,10 @@ fn release(config: &Config) -> Command {
 }
 
 fn trimmed() -> Config {
-    let mut config = degraded();
+    trim(degraded())
+}
+
+fn trim(mut config: Config) -> Config {
     let release = release(&config);
     run(&mut config, release);
     assert!(config.is_released(EMPTY));
@@ -294,4 +297,68 @@ fn only_what_can_regrow_excuses_disks() {
 
     config.filesystems.get_mut(&FS).unwrap().copies = 3;
     assert!(config.excusable_for_trim(FS, &absent).disks.is_empty());
+}
+
+/// The absent disk returns, and takes over from the first one, which has died.
+fn fall_back(config: &mut Config) {
+    run(config, Command::DiskFault { disk: FIRST });
+    run(config, Command::DiskFound { disk: ABSENT });
+    recover(config);
+    let give_up = config.command_to_give_up(Drainee::Disk(FIRST));
+    run(config, give_up);
+}
+
+fn stored_and_read(config: &Config) -> Config {
+    let bytes = postcard::to_vec(config).unwrap();
+    let bytes = config.append_sections(bytes).unwrap();
+    let (mut read, sections): (Config, _) = postcard::take_from_bytes(&bytes).unwrap();
+    read.read_sections(sections).unwrap();
+    read
+}
+
+#[test]
+fn kept_scattered_copies_keep_their_maps() {
+    let mut config = degraded();
+    for disk in config.disks.values_mut() {
+        disk.blocks = 8 * u64::from(REGION_BLOCKS);
+    }
+    let map = CopyMap::scattered(Runs::on_regions([6..7, 4..5]).unwrap());
+    let mirror = config.mirrors.get_mut(&EMPTY).unwrap();
+    mirror.blocks = 2 * REGION_BLOCKS;
+    for copy in &mut mirror.members {
+        copy.map = map.clone();
+    }
+
+    let trimmed = trim(config);
+    let mut config = stored_and_read(&trimmed);
+    assert_eq!(config, trimmed);
+    assert_eq!(config.disks[&ABSENT].waste.len(), 2);
+
+    fall_back(&mut config);
+    assert_eq!(config.in_sync_disks(EMPTY), [ABSENT]);
+    assert!(config.disks[&ABSENT].waste.is_empty());
+    assert_eq!(stored_and_read(&config).members_of(EMPTY)[0].map, map);
+}
+
+#[test]
+fn a_forgotten_time_brings_the_mirror_back() {
+    let mut carried = degraded();
+    run(&mut carried, Command::DiskFound { disk: ABSENT });
+    carried.epoch = Epoch(50);
+    finish_resync(&mut carried);
+
+    let mut config = trimmed();
+    run(&mut config, Command::DiskFound { disk: ABSENT });
+    let time = config.forgotten_time(ABSENT, &carried).unwrap();
+    let comparison = Comparison {
+        forgotten: [(ABSENT, time)].into(),
+        ..Comparison::default()
+    };
+    let compared = RollbackCommand::Compared(config.epoch, comparison);
+    run(&mut config, Command::Pool(PoolCommand::Rollbacks(compared)));
+    recover(&mut config);
+    assert!(!is_cleared(&config, ABSENT));
+
+    keep_side_of(&mut config, NodeId(2));
+    assert_eq!(config.in_sync_disks(EMPTY), [ABSENT]);
 }
