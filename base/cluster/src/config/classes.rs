@@ -319,6 +319,7 @@ impl Config {
         disks.retain(|disk, _| self.disks.contains_key(disk));
         choices
             .retain(|fs, choice| self.filesystems.contains_key(fs) && *choice != Choice::default());
-        structures.retain(|mirror| self.mirrors.contains_key(mirror));
+        let kept = VecSet::from_iter(self.kept_copies.mirrors());
+        structures.retain(|mirror| self.mirrors.contains_key(mirror) || kept.contains(mirror));
     }
 }

@@ -321,10 +321,10 @@ impl Config {
         self.settle_new_copies();
         self.settle_older_copies();
         self.settle_lapses();
+        self.settle_kept_copies();
         self.settle_classes();
         self.settle_lost_blocks();
         self.settle_stand_ins();
-        self.settle_kept_copies();
         self.settle_config_space();
         self.forget_removed_tenants();
         applied

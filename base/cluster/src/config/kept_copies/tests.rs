@@ -362,3 +362,18 @@ fn a_forgotten_time_brings_the_mirror_back() {
     keep_side_of(&mut config, NodeId(2));
     assert_eq!(config.in_sync_disks(EMPTY), [ABSENT]);
 }
+
+#[test]
+fn mirrors_of_structures_come_back_as_such() {
+    let mut config = degraded();
+    config.classes.structures.insert(EMPTY);
+    let mut config = trim(config);
+
+    let mut given_up = config.clone();
+    let give_up = given_up.command_to_give_up(Drainee::Disk(ABSENT));
+    run(&mut given_up, give_up);
+    assert!(given_up.classes.structures.is_empty());
+
+    fall_back(&mut config);
+    assert!(config.classes.structures.contains(&EMPTY));
+}
