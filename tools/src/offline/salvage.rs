@@ -82,7 +82,10 @@ pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
 }
 
 async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
-    let disks = Arc::new(open(&what.disks).await?);
+    let mut disks = open(&what.disks).await?;
+    let given = disks.given.keys().copied().collect();
+    disks.config.revive_for_salvage(&given);
+    let disks = Arc::new(disks);
     for line in &age::describe(&disks.config, &disks.given) {
         say!("{line}");
     }

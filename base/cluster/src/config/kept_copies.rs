@@ -202,14 +202,24 @@ impl Config {
 
     /// Gives a mirror back to its file system, even above its limit. It continues on `best`.
     fn revive(&mut self, id: MirrorId, mut info: MirrorInfo, best: DiskId) {
-        self.kept_copies.mirrors.remove(&id);
         for copy in &mut info.members {
-            if let Some(disk) = self.disks.get_mut(&copy.disk) {
-                disk.waste.retain(|area| area.mirror != id);
-            }
             // The disk may have failed meanwhile, so its record of its contents counts for nothing.
             self.note_age(id, copy.disk, kept_since(copy));
             copy.state = MemberState::Stale { since: Epoch(0) };
+        }
+
+        self.reinstate(id, info);
+        self.continue_with(id, best);
+        self.wake_copies();
+    }
+
+    /// Turns the kept copies of a mirror into its members again.
+    fn reinstate(&mut self, id: MirrorId, info: MirrorInfo) {
+        self.kept_copies.mirrors.remove(&id);
+        for copy in &info.members {
+            if let Some(disk) = self.disks.get_mut(&copy.disk) {
+                disk.waste.retain(|area| area.mirror != id);
+            }
         }
 
         if let Some(fs) = self.filesystems.get_mut(&info.fs) {
@@ -217,8 +227,30 @@ impl Config {
             fs.mirrors.insert(place, id);
         }
         self.mirrors.insert(id, info);
-        self.continue_with(id, best);
-        self.wake_copies();
+    }
+
+    /// Brings back the mirrors that a cluster would revive if only these disks were `left`. They
+    /// have no current copy, so the result serves only to read stopped disks.
+    pub fn revive_for_salvage(&mut self, left: &VecSet<DiskId>) {
+        let mut needed = self.kept_copies.mirrors.clone();
+        needed.retain(|_, kept| kept.disks().any(|disk| left.contains(&disk)));
+        needed.retain(|_, kept| kept.is_wanted || self.reverts_on(kept.info.fs, left));
+        for (id, kept) in needed {
+            self.reinstate(id, kept.info);
+        }
+    }
+
+    /// Whether an outdated copy would take over in a file system if only these disks were `left`.
+    fn reverts_on(&self, fs: FsId, left: &VecSet<DiskId>) -> bool {
+        let mut mirrors = self.mirrors.iter().filter(|(_, info)| info.fs == fs);
+        mirrors.any(|(id, info)| {
+            let has_current = self
+                .in_sync_disks(*id)
+                .iter()
+                .any(|disk| left.contains(disk));
+            let mut copies = info.members.iter().filter(|copy| left.contains(&copy.disk));
+            !has_current && copies.any(|copy| self.age_of_older_copy(*id, copy).is_some())
+        })
     }
 
     /// Lets the nodes clear the kept copies that no revert can want any more.

@@ -377,3 +377,14 @@ fn mirrors_of_structures_come_back_as_such() {
     fall_back(&mut config);
     assert!(config.classes.structures.contains(&EMPTY));
 }
+
+#[test]
+fn salvage_revives_only_for_outdated_copies() {
+    let revives = |left: &[DiskId]| {
+        let mut config = trimmed();
+        config.revive_for_salvage(&left.iter().copied().collect());
+        config.filesystems[&FS].mirrors.contains(&EMPTY)
+    };
+    assert!(revives(&[ABSENT]) && revives(&[ABSENT, THIRD]));
+    assert!(!revives(&[FIRST, ABSENT]) && !revives(&[THIRD]));
+}
