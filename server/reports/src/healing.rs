@@ -4,7 +4,7 @@ use super::events::{Kind, News};
 use super::size::{duration, human};
 use cluster::config::MemberState;
 use cluster::planner::{self, HealingObstacle, Storage};
-use cluster::{BLOCK_SIZE, Config, DiskId, Epoch, MirrorId, VecMap, VecSet};
+use cluster::{BLOCK_SIZE, Config, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 
 /// One node's count for an absent disk.
@@ -16,6 +16,15 @@ pub struct AbsenceReading {
     pub away_s: u64,
     /// The same with the earlier absences from which a copy has not caught up.
     pub counted_s: u64,
+}
+
+/// One node's count for another that is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DowntimeReading {
+    /// The node that is down.
+    pub node: NodeId,
+    /// The length of this absence.
+    pub down_s: u64,
 }
 
 /// The storage below a disk.
@@ -61,8 +70,11 @@ pub fn storages(facts: &[StorageFacts]) -> Vec<Storage> {
 pub struct HealingFacts {
     /// The epoch for which the counts hold.
     pub epoch: Epoch,
-    /// Its counts.
+    /// Its counts for disks.
     pub absences: Vec<AbsenceReading>,
+    /// Its counts for nodes.
+    #[serde(default)]
+    pub downtimes: Vec<DowntimeReading>,
     /// The storage below its disks. `None` while it cannot take stand-ins.
     pub storages: Option<Vec<StorageFacts>>,
 }

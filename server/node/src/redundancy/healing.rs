@@ -67,9 +67,11 @@ impl RedundancyTopic {
     pub(crate) fn healing_facts(&self, config: &Config) -> HealingFacts {
         let is_replacing = self.healer.replacements.load(Ordering::Relaxed) > 0;
         let storages = self.healer.storages.lock().clone();
+        let absences = self.healer.absences.lock();
         HealingFacts {
             epoch: config.epoch,
-            absences: self.healer.absences.lock().readings(),
+            absences: absences.readings(),
+            downtimes: absences.downtimes(),
             storages: storages.filter(|_| !is_replacing),
         }
     }
@@ -190,6 +192,7 @@ impl RedundancyTopic {
             if facts.redundancy.healing.epoch == epoch {
                 let mut absences = self.healer.absences.lock();
                 absences.catch_up(&facts.redundancy.healing.absences);
+                absences.catch_up_on_nodes(&facts.redundancy.healing.downtimes);
             }
         }
         replies

@@ -11,7 +11,7 @@
 
 use cluster::config::{Absentees, MemberState};
 use cluster::{Config, DiskId, MirrorId, NodeId, VecMap, VecSet};
-use reports::healing::AbsenceReading;
+use reports::healing::{AbsenceReading, DowntimeReading};
 use std::time::Duration;
 
 /// One node's counts.
@@ -74,6 +74,23 @@ impl Absences {
                 *time = Duration::from_secs(reading.away_s).max(*time);
             }
         }
+    }
+
+    /// Like `catch_up`, for the nodes that are down.
+    pub(crate) fn catch_up_on_nodes(&mut self, readings: &[DowntimeReading]) {
+        for reading in readings {
+            if let Some(time) = self.down.get_mut(&reading.node) {
+                *time = Duration::from_secs(reading.down_s).max(*time);
+            }
+        }
+    }
+
+    pub(crate) fn downtimes(&self) -> Vec<DowntimeReading> {
+        let reading = |(node, down): (&NodeId, &Duration)| DowntimeReading {
+            node: *node,
+            down_s: down.as_secs(),
+        };
+        self.down.iter().map(reading).collect()
     }
 
     pub(crate) fn readings(&self) -> Vec<AbsenceReading> {
@@ -205,6 +222,21 @@ mod tests {
 
         watcher.after(&down, 1);
         assert_eq!(overdue(&watcher), watcher.config.absentees());
+    }
+
+    #[test]
+    fn a_restart_keeps_dead_nodes_overdue() {
+        let nodes = vec![(NodeId(2), cluster::Incarnation(1))];
+        let down = Command::NodesDown { nodes };
+        let mut witness = Watcher::new();
+        witness.after(&down, 60);
+
+        let mut restarted = Watcher::new();
+        restarted.after(&down, 0);
+        let downtimes = witness.absences.downtimes();
+        restarted.absences.catch_up_on_nodes(&downtimes);
+        let overdue = restarted.absences.overdue_members(&restarted.config);
+        assert_eq!(overdue.nodes, [NodeId(2)].into());
     }
 
     #[test]
