@@ -10,8 +10,8 @@
 //!   outdated copy in service could take over in its file system.
 //! - A mirror is *wanted* back when an outdated copy takes over in its file system, or when the
 //!   copies that showed it empty turn out to have been images. It then reverts like any other.
-//! - It comes back only on a disk that serves. So no file system waits for it, or needs it to give
-//!   a dead disk up.
+//! - It comes back only on a disk that serves. Until it has a second current copy, an accepted loss
+//!   of that disk lets it go again. So it never keeps an administrator from giving a dead disk up.
 //!
 //! Excludes: which mirrors may go (`release`), and the clearing (`mirror`).
 
@@ -24,6 +24,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptCopies {
     mirrors: VecMap<MirrorId, KeptMirror>,
+    /// The mirrors that have come back, and have had no second current copy since.
+    revived: VecSet<MirrorId>,
 }
 
 /// A released mirror that can come back.
@@ -68,6 +70,11 @@ impl KeptCopies {
     pub fn contains(&self, mirror: MirrorId, disk: DiskId) -> bool {
         let kept = self.mirrors.get(&mirror);
         kept.is_some_and(|kept| kept.disks().any(|own| own == disk))
+    }
+
+    /// Whether an accepted loss may do without a mirror that has no older copy.
+    pub(super) fn is_just_revived(&self, mirror: MirrorId) -> bool {
+        self.revived.contains(&mirror)
     }
 
     /// Keeps only the selected copies.
@@ -209,8 +216,25 @@ impl Config {
         }
 
         self.reinstate(id, info);
+        self.kept_copies.revived.insert(id);
         self.continue_with(id, best);
         self.wake_copies();
+    }
+
+    /// Lets a revived mirror go again, because its disk is lost. The caller must begin the next
+    /// epoch.
+    pub(super) fn abandon_revived(&mut self, id: MirrorId) {
+        let Some(fs) = self.filesystems.get_mut(&self.mirrors[&id].fs) else {
+            return;
+        };
+        fs.mirrors.retain(|other| *other != id);
+
+        // Files may point into it, so the first mirror asks for the repair in its place.
+        if let Some(&first) = fs.mirrors.first() {
+            self.note_revert(first, self.epoch.next());
+            self.note_suspect(first);
+        }
+        self.discard(vec![id]);
     }
 
     /// Turns the kept copies of a mirror into its members again.
@@ -266,6 +290,10 @@ impl Config {
                 !kept.is_wanted && self.is_compared(disk) && !self.may_revert_at_once(fs);
             has_new_work |= is_needless;
             !is_needless
+        });
+        own.revived.retain(|id| {
+            let info = self.mirrors.get(id);
+            info.is_some_and(|info| self.in_sync_disks(*id).len() < self.wanted(info).min(2))
         });
         self.kept_copies = own;
 

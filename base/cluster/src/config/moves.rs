@@ -212,8 +212,11 @@ impl Config {
         disks: &VecSet<DiskId>,
         fallback: Fallback,
     ) -> Result<(), Applied> {
-        for (mirror, disk) in self.successors(name, disks, fallback)? {
-            self.promote(mirror, disk);
+        for (mirror, successor) in self.successors(name, disks, fallback)? {
+            match successor {
+                Some(disk) => self.promote(mirror, disk),
+                None => self.abandon_revived(mirror),
+            }
         }
 
         for mirror in self.mirrors.values_mut() {
@@ -226,23 +229,23 @@ impl Config {
     }
 
     /// Chooses an older copy for each mirror whose current copies are all on `disks`. Refuses if
-    /// there is none, or if the loss is not accepted.
+    /// the loss is not accepted, or if there is none. A mirror that was just revived needs none.
     fn successors(
         &self,
         name: &str,
         disks: &VecSet<DiskId>,
         fallback: Fallback,
-    ) -> Result<Vec<(MirrorId, DiskId)>, Applied> {
+    ) -> Result<Vec<(MirrorId, Option<DiskId>)>, Applied> {
         let mut promoted = Vec::new();
         for (mirror, fs) in self.only_on(|disk| disks.contains(&disk)) {
-            let Some(best) = self.best_older_copy(mirror, fallback, |disk| disks.contains(&disk))
-            else {
+            let best = self.best_older_copy(mirror, fallback, |disk| disks.contains(&disk));
+            if best.is_none() && !self.kept_copies.is_just_revived(mirror) {
                 let text = format!(
                     "{name} has the only copy of a part of file system {fs}: bring it back, or \
                      delete that file system ('pulsar fs delete {fs}')"
                 );
                 return Err(refuse(text));
-            };
+            }
 
             if fallback == Fallback::Forbidden {
                 let text = format!(

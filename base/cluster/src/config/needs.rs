@@ -19,7 +19,7 @@ pub enum Need {
     Uncompared,
     /// It has such writes, and waits for `fs resolve`.
     Ahead,
-    /// It is the last one in sync. An older copy could take over.
+    /// It is the last one in sync. An older copy could take over, or a revived mirror go again.
     LastCurrent,
     /// It is the last one in sync, and no working disk has a whole older copy.
     Irreplaceable,
@@ -69,9 +69,10 @@ impl Config {
             None
         } else if !in_sync.is_empty() || copy.state != MemberState::InSync {
             Some(Need::Fallback)
-        } else if self
-            .best_older_copy(mirror, Fallback::WholeCopies, goes)
-            .is_some()
+        } else if self.kept_copies.is_just_revived(mirror)
+            || self
+                .best_older_copy(mirror, Fallback::WholeCopies, goes)
+                .is_some()
         {
             Some(Need::LastCurrent)
         } else {

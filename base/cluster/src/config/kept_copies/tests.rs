@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::config::{
-    Absentees, Applied, Command, Comparison, CopyMap, Drainee, Gap, HeldCopy, Level, PoolCommand,
-    Position, Rollback, RollbackCommand, Runs, UsedNumbers,
+    Absentees, Applied, Command, Comparison, CopyMap, Drainee, Gap, HeldCopy, Level, Need,
+    PoolCommand, Position, Rollback, RollbackCommand, Runs, UsedNumbers,
 };
 use crate::ids::{NodeId, REGION_BLOCKS};
 use crate::testing::test_config;
@@ -387,4 +387,31 @@ fn salvage_revives_only_for_outdated_copies() {
     };
     assert!(revives(&[ABSENT]) && revives(&[ABSENT, THIRD]));
     assert!(!revives(&[FIRST, ABSENT]) && !revives(&[THIRD]));
+}
+
+#[test]
+fn revived_mirrors_go_with_a_dead_disk() {
+    let mut config = awaiting_the_absent_disk();
+    run(&mut config, Command::DiskFound { disk: ABSENT });
+    run(&mut config, Command::DiskMissing { disk: ABSENT });
+    assert_eq!(config.most_needed(ABSENT).unwrap().need, Need::LastCurrent);
+
+    let give_up = config.command_to_give_up(Drainee::Disk(ABSENT));
+    run(&mut config, give_up);
+    assert!(config.is_released(EMPTY));
+    assert_eq!(config.kept_copies, KeptCopies::default());
+}
+
+#[test]
+fn an_abandoned_mirror_asks_for_a_repair() {
+    let mut config = trimmed();
+    compare(&mut config, [(THIRD, late_rollback())]);
+    run(&mut config, Command::DiskFound { disk: ABSENT });
+    run(&mut config, Command::DiskMissing { disk: ABSENT });
+    assert!(!config.suspects(FS).contains(&ROOT));
+
+    let give_up = config.command_to_give_up(Drainee::Disk(ABSENT));
+    run(&mut config, give_up);
+    assert!(config.is_released(EMPTY) && config.suspects(FS).contains(&ROOT));
+    assert_eq!(config.last_revert(FS).epoch, config.epoch);
 }
