@@ -150,11 +150,15 @@ impl Config {
             return;
         };
 
-        // The file system waits for the successor. Another absent disk may return after the repair.
-        let absent = self.absentees().disks;
-        let is_in_time = |disk| disk == successor || !absent.contains(&disk);
+        // The file system waits for the successor, and the other disks of its node return with it.
+        // Any further absent disk may return after the repair.
+        let awaited = self.node_of(successor);
+        let mut late = self.absentees().disks;
+        late.retain(|disk| self.node_of(*disk) != awaited || self.disks[disk].is_out());
+        late.remove(&successor);
+
         for kept in self.kept_copies.mirrors.values_mut() {
-            let has_copy_in_time = kept.disks().any(is_in_time);
+            let has_copy_in_time = kept.disks().any(|disk| !late.contains(&disk));
             kept.is_wanted |= kept.info.fs == fs && has_copy_in_time;
         }
         self.revive_wanted_of(fs);

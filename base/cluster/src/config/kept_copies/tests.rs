@@ -5,7 +5,7 @@ use crate::config::{
     Absentees, Applied, Command, Comparison, CopyMap, Drainee, Gap, HeldCopy, Level, Need,
     PoolCommand, Position, Rollback, RollbackCommand, Runs, UsedNumbers,
 };
-use crate::ids::{NodeId, REGION_BLOCKS};
+use crate::ids::{Incarnation, NodeId, REGION_BLOCKS};
 use crate::testing::test_config;
 
 const FS: FsId = FsId(1);
@@ -414,4 +414,34 @@ fn an_abandoned_mirror_asks_for_a_repair() {
     run(&mut config, give_up);
     assert!(config.is_released(EMPTY) && config.suspects(FS).contains(&ROOT));
     assert_eq!(config.last_revert(FS).epoch, config.epoch);
+}
+
+#[test]
+fn the_successors_other_disks_return_in_time() {
+    let sibling = DiskId(4);
+    let mut config = test_config(3, 2, REGION_BLOCKS);
+    let mut info = config.disks[&ABSENT].clone();
+    info.uuid = [4; 16];
+    config.disks.insert(sibling, info);
+    config.next.disk += 1;
+    config.mirrors.get_mut(&EMPTY).unwrap().members[0].disk = sibling;
+    run(&mut config, Command::FsFormatted { fs: FS });
+    run(&mut config, Command::Pool(PoolCommand::SetLimit(FS, None)));
+
+    let node = NodeId(2);
+    let nodes = vec![(node, Incarnation(1))];
+    run(&mut config, Command::NodesDown { nodes });
+    recover(&mut config);
+    let mut config = trim(config);
+    run(&mut config, Command::DiskFault { disk: FIRST });
+    let give_up = config.command_to_give_up(Drainee::Disk(FIRST));
+    run(&mut config, give_up);
+
+    let returns = Command::NodeUp {
+        node,
+        incarnation: Incarnation(2),
+        addr: config.nodes[&node].addr.clone(),
+    };
+    run(&mut config, returns);
+    assert_eq!(config.in_sync_disks(EMPTY), [sibling]);
 }
