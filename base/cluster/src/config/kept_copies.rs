@@ -6,8 +6,8 @@
 //! waste, but no node clears them yet.
 //!
 //! Invariants:
-//! - A kept copy stays until its disk has left, or until a recovery has compared that disk and no
-//!   outdated copy in service could take over in its file system.
+//! - A kept copy stays until its disk has left, or until a recovery has compared that disk with one
+//!   that showed the mirror empty, and no outdated copy in service could take over.
 //! - A mirror is *wanted* back when an outdated copy takes over in its file system, or when the
 //!   copies that showed it empty turn out to have been images. It then reverts like any other.
 //! - It comes back only on a disk that serves. Until it has a second current copy, an accepted loss
@@ -290,8 +290,8 @@ impl Config {
             if !self.filesystems.contains_key(&fs) || !self.disks.contains_key(&disk) {
                 return false;
             }
-            let is_needless =
-                !kept.is_wanted && self.is_compared(disk) && !self.may_revert_at_once(fs);
+            let is_compared = self.is_compared(disk) && self.has_compared_any(&kept.provers);
+            let is_needless = !kept.is_wanted && is_compared && !self.may_revert_at_once(fs);
             has_new_work |= is_needless;
             !is_needless
         });
@@ -311,6 +311,13 @@ impl Config {
     fn is_compared(&self, disk: DiskId) -> bool {
         let node = self.node_of(disk).and_then(|id| self.nodes.get(&id));
         self.serves(disk) && node.is_some_and(|node| node.has_recovered())
+    }
+
+    /// Whether one of these disks is compared, or all have left. One that is no image confirms the
+    /// proof of a release.
+    fn has_compared_any(&self, provers: &[DiskId]) -> bool {
+        let have_left = provers.iter().all(|disk| !self.disks.contains_key(disk));
+        have_left || provers.iter().any(|disk| self.is_compared(*disk))
     }
 
     /// Whether a file system has a held copy, or an outdated one in service that could take over.

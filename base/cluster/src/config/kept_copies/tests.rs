@@ -445,3 +445,16 @@ fn the_successors_other_disks_return_in_time() {
     run(&mut config, returns);
     assert_eq!(config.in_sync_disks(EMPTY), [sibling]);
 }
+
+#[test]
+fn kept_copies_wait_for_their_provers() {
+    let mut config = trimmed();
+    run(&mut config, Command::DiskMissing { disk: THIRD });
+    run(&mut config, Command::DiskFound { disk: ABSENT });
+    finish_resync(&mut config);
+    assert!(!is_cleared(&config, ABSENT));
+
+    let give_up = config.command_to_give_up(Drainee::Disk(THIRD));
+    run(&mut config, give_up);
+    assert!(is_cleared(&config, ABSENT));
+}
