@@ -164,6 +164,16 @@ impl Config {
         self.revive_wanted_of(fs);
     }
 
+    /// Giving up the last copies that are ahead chooses the present state of their file system.
+    pub(super) fn want_nothing_for_side_on(&mut self, lost: &VecSet<DiskId>) {
+        for fs in Vec::from_iter(self.filesystems.keys().copied()) {
+            let ahead = self.copies_ahead(fs);
+            if !ahead.is_empty() && ahead.iter().all(|(_, disk)| lost.contains(disk)) {
+                self.kept_copies.want_nothing_of(fs);
+            }
+        }
+    }
+
     /// Follows a comparison that may show a mirror to have gone on a false proof. The caller must
     /// begin the next epoch.
     pub(super) fn doubt_proofs(&mut self, comparison: &Comparison) {

@@ -212,7 +212,9 @@ impl Config {
         disks: &VecSet<DiskId>,
         fallback: Fallback,
     ) -> Result<(), Applied> {
-        for (mirror, successor) in self.successors(name, disks, fallback)? {
+        let successors = self.successors(name, disks, fallback)?;
+        self.want_nothing_for_side_on(disks);
+        for (mirror, successor) in successors {
             match successor {
                 Some(disk) => self.promote(mirror, disk),
                 None => self.abandon_revived(mirror),

@@ -458,3 +458,20 @@ fn kept_copies_wait_for_their_provers() {
     run(&mut config, give_up);
     assert!(is_cleared(&config, ABSENT));
 }
+
+#[test]
+fn a_lost_side_wants_no_mirror_back() {
+    let mut config = trimmed();
+    let other = (MirrorId(3), THIRD);
+    config.set_state(other.0, other.1, MemberState::Stale { since: Epoch(20) });
+    config.rollbacks.held.insert(other, HeldCopy::Ahead);
+    run(&mut config, Command::DiskFound { disk: ABSENT });
+    compare(&mut config, [(THIRD, late_rollback())]);
+    assert!(config.kept_copies.mirrors[&EMPTY].is_wanted);
+
+    run(&mut config, Command::DiskFault { disk: THIRD });
+    let give_up = config.command_to_give_up(Drainee::Disk(THIRD));
+    run(&mut config, give_up);
+    finish_resync(&mut config);
+    assert!(is_cleared(&config, ABSENT));
+}
