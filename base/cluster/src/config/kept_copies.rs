@@ -37,6 +37,8 @@ struct KeptMirror {
     provers: Vec<DiskId>,
     /// Whether it comes back as soon as one of its disks serves.
     is_wanted: bool,
+    /// See [`Config::may_have_holes`].
+    may_have_holes: bool,
 }
 
 impl KeptMirror {
@@ -138,6 +140,7 @@ impl Config {
                 info,
                 provers: self.in_sync_disks(id),
                 is_wanted: false,
+                may_have_holes: self.may_have_holes(id),
             };
             self.kept_copies.mirrors.insert(id, kept);
         }
@@ -253,7 +256,10 @@ impl Config {
 
     /// Turns the kept copies of a mirror into its members again.
     fn reinstate(&mut self, id: MirrorId, info: MirrorInfo) {
-        self.kept_copies.mirrors.remove(&id);
+        let kept = self.kept_copies.mirrors.remove(&id);
+        if kept.is_some_and(|kept| kept.may_have_holes) {
+            self.unchecked_mirrors.insert(id);
+        }
         for copy in &info.members {
             if let Some(disk) = self.disks.get_mut(&copy.disk) {
                 disk.waste.retain(|area| area.mirror != id);

@@ -475,3 +475,12 @@ fn a_lost_side_wants_no_mirror_back() {
     finish_resync(&mut config);
     assert!(is_cleared(&config, ABSENT));
 }
+
+#[test]
+fn revived_mirrors_may_still_have_holes() {
+    let mut config = degraded();
+    config.unchecked_mirrors.insert(EMPTY);
+    let mut config = trim(config);
+    fall_back(&mut config);
+    assert!(config.may_have_holes(EMPTY));
+}
