@@ -68,6 +68,13 @@ pub fn given_up_with(config: &Config, disk: DiskId) -> Vec<String> {
             config.filesystems[&fs].name
         ));
     }
+    for fs in config.kept_copies.wanted_from(disk) {
+        lines.push(format!(
+            "{disk} may still have files that file system {} has lost in a revert; the cluster \
+             gets them back only if that disk returns before it is removed or replaced",
+            config.filesystems[&fs].name
+        ));
+    }
     lines
 }
 

@@ -310,6 +310,11 @@ impl Config {
                 "is drained, so it takes no copies; cancel the drain, or remove {old}"
             ));
         }
+        if self.kept_copies.disks().any(|disk| disk == new) {
+            return Some(format!(
+                "keeps old copies that a revert may need; remove {old} instead"
+            ));
+        }
         if !to.waste.is_empty() {
             return Some("is still being cleared of old data; try again in a minute".into());
         }

@@ -74,6 +74,14 @@ impl KeptCopies {
         kept.is_some_and(|kept| kept.disks().any(|own| own == disk))
     }
 
+    /// The file systems that would get mirrors back if this disk served.
+    #[must_use]
+    pub fn wanted_from(&self, disk: DiskId) -> VecSet<FsId> {
+        let wanted = self.mirrors.values().filter(|kept| kept.is_wanted);
+        let on_disk = wanted.filter(|kept| kept.disks().any(|own| own == disk));
+        on_disk.map(|kept| kept.info.fs).collect()
+    }
+
     /// Whether an accepted loss may do without a mirror that has no older copy.
     pub(super) fn is_just_revived(&self, mirror: MirrorId) -> bool {
         self.revived.contains(&mirror)

@@ -255,7 +255,10 @@ fn no_mirror_waits_for_a_dead_disk() {
 
 #[test]
 fn an_awaited_disk_brings_its_mirror_back() {
+    assert!(trimmed().kept_copies.wanted_from(ABSENT).is_empty());
     let mut config = awaiting_the_absent_disk();
+    assert_eq!(config.kept_copies.wanted_from(ABSENT), [FS].into());
+
     run(&mut config, Command::DiskFound { disk: ABSENT });
     assert_eq!(config.in_sync_disks(EMPTY), [ABSENT]);
     assert_eq!(config.last_revert(FS).epoch, config.epoch);
