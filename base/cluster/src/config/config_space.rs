@@ -40,7 +40,10 @@ impl Config {
         };
         let least = self.disks.keys().filter_map(space_of).min();
         let usable = least.unwrap_or(CONFIG_SPACE_MIN) / 2;
-        (usable.saturating_sub(self.encoded_bytes()) / RUN_BYTES) as usize
+        let runs = (usable.saturating_sub(self.encoded_bytes()) / RUN_BYTES) as usize;
+
+        // Each existing run can still leave waste, and a kept one is stored beside its waste.
+        runs.saturating_sub(self.count_runs())
     }
 
     pub(super) fn note_config_space(&mut self, disk: DiskId, bytes: u64) -> Result<(), Applied> {

@@ -372,6 +372,15 @@ impl Config {
         self.mirrors.iter().chain(self.kept_copies.infos())
     }
 
+    /// The number of runs in all scattered copies.
+    pub(super) fn count_runs(&self) -> usize {
+        let copies = self
+            .mirrors_with_places()
+            .flat_map(|(_, mirror)| &mirror.members);
+        let runs = copies.filter_map(|copy| copy.map.runs.as_ref());
+        runs.map(|runs| runs.all.len()).sum()
+    }
+
     fn mirror_with_places_mut(&mut self, id: MirrorId) -> Option<&mut MirrorInfo> {
         let in_use = self.mirrors.get_mut(&id);
         in_use.or_else(|| self.kept_copies.info_mut(id))

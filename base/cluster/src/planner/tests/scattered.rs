@@ -145,3 +145,12 @@ fn maps_wait_for_space_on_all_disks() {
     report(&mut config, 3, 1 << 20);
     assert!(is_scattered(&mended(&config)));
 }
+
+#[test]
+fn existing_runs_keep_space_for_their_waste() {
+    let mut config = chequered(Level::OWN, 64);
+    assert!(lose(&mut config, NodeId(1)));
+    let healed = mended(&config);
+    assert!(is_scattered(&healed));
+    assert!(healed.spare_runs() + 64 <= config.spare_runs());
+}
