@@ -35,7 +35,7 @@ fn cluster_of(nodes: usize, disk_size: &'static str) -> RealCluster {
 }
 
 /// Lets a node's disk vanish for good.
-fn kill_disk(cluster: &RealCluster, node: usize) {
+pub(super) fn kill_disk(cluster: &RealCluster, node: usize) {
     let disk = cluster.disk(node);
     sh(cluster.dir(), &format!("truncate -s 0 {}", disk.display()));
     cluster.wait_status(1, "the disk has failed", SOON, |status| {
@@ -52,7 +52,7 @@ fn is_healed(status: &Value) -> bool {
 }
 
 #[track_caller]
-fn wait_healed(cluster: &RealCluster) {
+pub(super) fn wait_healed(cluster: &RealCluster) {
     cluster.wait_status(1, "all has healed", SOON, is_healed);
 }
 

@@ -12,6 +12,7 @@ mod hardware;
 pub(crate) mod healing;
 mod pool;
 mod probes;
+mod scattered;
 mod scrub;
 pub(crate) mod sectors;
 mod space;
