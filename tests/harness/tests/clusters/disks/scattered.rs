@@ -19,11 +19,12 @@ fn fragment(cluster: &RealCluster) {
 }
 
 /// Writes new contents into the file `large`, in place, and into its model outside the cluster.
+/// It fills five of the six regions, so it crosses the borders in two mirrors.
 fn fill(cluster: &RealCluster, node: usize) {
     let file = cluster.mount(node).join("large");
     let file = file.display();
     let line = format!(
-        "head -c 224M /dev/urandom >model; dd if=model of={file} bs=1M conv=notrunc,fsync status=none"
+        "head -c 324M /dev/urandom >model; dd if=model of={file} bs=1M conv=notrunc,fsync status=none"
     );
     sh(cluster.dir(), &line);
 }
