@@ -117,7 +117,7 @@ impl Runs {
     }
 
     /// The runs from the first one that ends behind an index.
-    fn from_index(&self, index: u32) -> &[MapRun] {
+    fn starting_at(&self, index: u32) -> &[MapRun] {
         let region = u64::from(index / REGION_BLOCKS);
         &self.all[self
             .all
@@ -257,7 +257,7 @@ impl CopyMap {
         let Some(runs) = &self.runs else {
             return Some(self.base.saturating_add(index.into()));
         };
-        let piece = runs.from_index(index).first()?.piece();
+        let piece = runs.starting_at(index).first()?.piece();
         (piece.first_index <= index).then(|| piece.addr(index))
     }
 
@@ -271,7 +271,7 @@ impl CopyMap {
         let runs = self
             .runs
             .as_ref()
-            .map_or(&[][..], |runs| runs.from_index(indexes.start));
+            .map_or(&[][..], |runs| runs.starting_at(indexes.start));
         let parts = runs
             .iter()
             .map_while(move |run| run.piece().within(&indexes));
