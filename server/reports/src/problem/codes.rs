@@ -458,7 +458,7 @@ problem_codes! {
         remedy: "Bring the disk or the node back, or replace it. Or add a disk or remove files, \
             and the healing continues by itself.",
     }
-    HealLacksRoom = "heal_lacks_room" {
+    HealLacksSpace = "heal_lacks_space" {
         topic: ProblemTopic::Redundancy,
         severity: Severity::Ok,
         is_announced_note: true,
@@ -467,7 +467,7 @@ problem_codes! {
             space](../operate/healing.md#space) to stand in for all its copies. It names the file \
             system that holds the most unused space.",
         remedy: "Run `pulsar fs trim NAME`, remove files, or add disks. If the pool is meant to be \
-            this full, run `pulsar alert mute heal_lacks_room`.",
+            this full, run `pulsar alert mute heal_lacks_space`.",
     }
     HealStopped = "heal_stopped" {
         topic: ProblemTopic::Redundancy,

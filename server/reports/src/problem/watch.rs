@@ -151,7 +151,7 @@ impl BlindSpots {
         let needs_quotas = is_of_quotas || is_of_volumes && subject.nodes.is_empty();
         let may_have_it = |unread: &String| subject.fs.as_ref().is_none_or(|fs| fs == unread);
         let lacks_quotas = needs_quotas && self.unread_quotas.iter().any(may_have_it);
-        let lacks_outlook = code == Some(ProblemCode::HealLacksRoom) && !self.has_outlook;
+        let lacks_outlook = code == Some(ProblemCode::HealLacksSpace) && !self.has_outlook;
         !lacks_node && !lacks_fs && !lacks_service && !lacks_quotas && !lacks_outlook
     }
 }

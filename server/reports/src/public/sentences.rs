@@ -50,7 +50,7 @@ const PUBLIC: &[ProblemCode] = &[
     ProblemCode::CopiesLacking,
     ProblemCode::Healing,
     ProblemCode::HealIncomplete,
-    ProblemCode::HealLacksRoom,
+    ProblemCode::HealLacksSpace,
     ProblemCode::HealStopped,
     ProblemCode::MoveWaits,
     ProblemCode::CopiesChecking,

@@ -68,7 +68,7 @@ fn lack_of_room(config: &Config, facts: &Facts) -> Option<Problem> {
         what += &format!("; file system {name} has taken {taken} from the pool, and uses {used}");
         action = format!("{}; otherwise {action}", holder.remedy(config));
     }
-    Some(Problem::new(ProblemCode::HealLacksRoom, what, action))
+    Some(Problem::new(ProblemCode::HealLacksSpace, what, action))
 }
 
 /// A file system that has taken clearly more space than it uses.
@@ -269,7 +269,7 @@ mod tests {
             let config = three();
             facts.space = [(config.filesystems[&FsId(1)].name.clone(), space)].into();
             let mut notes = assess(&view(config), &facts).notes;
-            notes.retain(|note| note.is(ProblemCode::HealLacksRoom));
+            notes.retain(|note| note.is(ProblemCode::HealLacksSpace));
             notes
         };
         assert_eq!(notes_with(Vec::new(), 1 << 20), []);

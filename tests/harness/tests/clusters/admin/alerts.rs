@@ -214,7 +214,7 @@ on 2 disk replace d2 "$PWD/state/n2/new.img" --size 1G --sparse; told 2 'resolve
 
 /// The file system takes the whole pool, so the cluster could not heal either.
 const FILLS: &str = r#"
-on 1 alert mute heal_lacks_room
+on 1 alert mute heal_lacks_space
 echo thesis > n1/old; on 1 snapshot create dev monday
 if dd if=/dev/zero of=n1/filler bs=1M; then exit 1; fi
 soon 'grep fs_full mails'; grep '^To do: remove files' mails; tr -d '\n' < mails | tr -s ' ' | grep 'all snapshots hold [0-9.]* [KB]'

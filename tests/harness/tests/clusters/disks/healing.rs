@@ -491,13 +491,13 @@ fn removing_files_makes_room_to_heal() {
     let cluster = cluster_of(3, "1G");
     sh(&cluster.mount(1), "seq 500000 >old; sync old");
     let status = cluster.status(1).expect("a status");
-    assert!(!has_note(&status, "heal_lacks_room"), "{status:#}");
+    assert!(!has_note(&status, "heal_lacks_space"), "{status:#}");
 
     let size = available_mib(&cluster) * 95 / 100;
     let fill = format!("fallocate -l {size}M bulk; sync bulk");
     sh(&cluster.mount(1), &fill);
     cluster.wait_status(1, "the healing would lack room", SOON, |status| {
-        has_note(status, "heal_lacks_room") && status["can_heal_node"]["level"] != "ok"
+        has_note(status, "heal_lacks_space") && status["can_heal_node"]["level"] != "ok"
     });
 
     // The first node trims for the cluster as long as it runs.

@@ -119,7 +119,7 @@ impl Year {
         on(&cluster, 1, "heal --after 30s");
         on(&cluster, 1, "alert add mailto:root");
         // A file system that has been full may keep its space into any later phase.
-        on(&cluster, 1, "alert mute heal_lacks_room");
+        on(&cluster, 1, "alert mute heal_lacks_space");
         let target = cluster.dir().join(SECOND_SITE).display().to_string();
         let options = "--every 1m --dir /load --exclude large --exclude pool-*";
         let mut replicate = vec!["replicate", "add", "dev", &target];
