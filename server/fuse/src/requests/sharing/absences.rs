@@ -192,7 +192,10 @@ impl Context {
             // The next daemon judges the file.
             Err(FsError::Disk(sld::DiskError::Shutdown)) => return,
             // The file is gone or damaged, for the other nodes too.
-            Err(_) => FileUse::default(),
+            Err(error) => {
+                tracing::warn!(%file, %error, "cannot ask who has used a file during the absence");
+                FileUse::default()
+            }
         };
 
         // Programs that had the file open before may change it. Others leave no trace but that.
@@ -201,8 +204,13 @@ impl Context {
             None => self.mappings.has_missed_change(file.0),
         };
         let is_contested = has_rival && self.guards_mappings() && !self.takes_turns_at(file).await;
-        if is_contested && self.has_stores(file.0) {
+        let had_stores = self.has_stores(file.0);
+        if is_contested && had_stores {
             self.forget_unmapped_stores(file).await;
+        }
+        if is_contested || had_stores {
+            let has_stores = self.has_stores(file.0);
+            tracing::info!(%file, is_contested, had_stores, has_stores, "judged a mapped file");
         }
 
         if others.runs || is_contested && self.has_stores(file.0) {

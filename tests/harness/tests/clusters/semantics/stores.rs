@@ -271,6 +271,8 @@ for line in sys.stdin:
     fn assert_stopped(&mut self, cluster: &RealCluster) {
         let name = format!("process {}", self.0.id());
         soon("the loss names the program", || {
+            let end = self.0.try_wait().expect("its state");
+            assert_eq!(end, None, "{name} has ended before its next store");
             pulsar(cluster, 3, &["losses"]).contains(&name)
         });
         soon("the mapping fails", || self.run("page[9] = 9").is_empty());
