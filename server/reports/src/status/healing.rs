@@ -41,7 +41,7 @@ pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
     }
     // Beside an absent disk, the notes above tell what the healing really does.
     if healing.absent.is_empty()
-        && let Some(note) = lack_of_room(config, facts)
+        && let Some(note) = lack_of_space(config, facts)
     {
         status.raise(note);
     }
@@ -49,7 +49,7 @@ pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
 }
 
 /// Warns that the death of a node could not be healed for lack of space.
-fn lack_of_room(config: &Config, facts: &Facts) -> Option<Problem> {
+fn lack_of_space(config: &Config, facts: &Facts) -> Option<Problem> {
     let nodes = &facts.healing.as_ref()?.lacking_space;
     let names = Vec::from_iter(nodes.iter().map(|node| node_name(config, *node)));
     if names.is_empty() {
@@ -57,7 +57,7 @@ fn lack_of_room(config: &Config, facts: &Facts) -> Option<Problem> {
     }
 
     let mut what = format!(
-        "the disks lack the room to heal a loss of node {}",
+        "the disks lack the space to heal a loss of node {}",
         names.join(" or ")
     );
     let mut action = "remove files, or add disks ('pulsar disk add') or nodes".to_string();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn lacking_room_names_the_unused_space() {
+    fn lacking_space_names_the_unused_space() {
         let notes_with = |lacking_space: Vec<NodeId>, used_bytes: u64| {
             let mut facts = facts();
             let outlook = facts.healing.as_mut().unwrap();
