@@ -487,7 +487,7 @@ fn has_note(status: &Value, code: &str) -> bool {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn removing_files_makes_room_to_heal() {
+fn removing_files_makes_space_to_heal() {
     let cluster = cluster_of(3, "1G");
     sh(&cluster.mount(1), "seq 500000 >old; sync old");
     let status = cluster.status(1).expect("a status");
