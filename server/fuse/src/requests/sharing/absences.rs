@@ -189,12 +189,13 @@ impl Context {
         };
         let others = match self.rejoin_others(file).await {
             Ok(others) => others,
-            // The next daemon judges the file.
-            Err(FsError::Disk(sld::DiskError::Shutdown)) => return,
             // The file is gone or damaged, for the other nodes too.
+            Err(error) if error == FsError::Stale || error.is_damage() => FileUse::default(),
+            // The daemon stops, or the node has lost its tokens again. That proves nothing, so the
+            // file waits for the next daemon, the next reset or its next change.
             Err(error) => {
-                tracing::warn!(%file, %error, "cannot ask who has used a file during the absence");
-                FileUse::default()
+                tracing::info!(%file, %error, "the verdict on a file after an absence must wait");
+                return;
             }
         };
 
