@@ -137,6 +137,12 @@ pub struct BlockWrite {
 }
 
 impl BlockWrite {
+    /// The indexes of its first and its last block. It touches no other regions than theirs.
+    pub(crate) fn ends(&self) -> [u32; 2] {
+        let first = self.block.index;
+        [first, first.saturating_add(self.len - 1)]
+    }
+
     /// The write of some of its blocks, which count from 0.
     #[must_use]
     pub fn part(&self, blocks: Range<u32>) -> BlockWrite {
@@ -248,10 +254,20 @@ pub struct RegionFree {
     pub words: Vec<u64>,
 }
 
+/// The backed regions of a mirror in which no block is in use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EmptyRegions {
+    /// Those that the bitmaps call empty.
+    pub likely: cluster::config::Regions,
+    /// Those of them for which no single bitmap has decided alone. The tags of a sole copy confirm
+    /// its bitmap whenever they are read.
+    pub proven: cluster::config::Regions,
+}
+
 /// Space of one mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {
-    /// Total number of blocks.
+    /// Number of backed blocks.
     pub blocks: u64,
     /// Number of free blocks. Only durable allocations count.
     pub free: u64,
@@ -265,8 +281,8 @@ impl Space {
     /// size.
     pub const OFFERS_MAX: usize = 256;
 
-    /// Summarises a mirror of `blocks` blocks from the number of free blocks in each of its
-    /// regions.
+    /// Summarises a mirror with `blocks` backed blocks from the number of free blocks in each of
+    /// its regions.
     pub fn of(blocks: u32, regions: Vec<u32>) -> Space {
         let mut offers: Vec<(u32, u32)> =
             (0..).zip(regions).filter(|(_, free)| *free > 0).collect();
@@ -411,6 +427,10 @@ pub trait Mirrors: Send + Sync + 'static {
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         Box::pin(std::future::ready(first))
     }
+
+    /// Finds the regions that are empty on all in-sync copies. Returns `None` if one does not
+    /// answer. It needs [`cluster::config::Level::GUARDS`].
+    fn empty_regions(&self, mirror: MirrorId) -> BoxFuture<'_, Option<EmptyRegions>>;
 
     /// Returns the free blocks of a region. A region's number is the index of its first block /
     /// `REGION_BLOCKS`. Afterwards this node's clock is past the versions with which any node freed

@@ -22,12 +22,12 @@
 
 pub(crate) mod window;
 
-use crate::api::{MirrorError, Origin, Version, WriteGroup};
+use crate::api::{MirrorError, Origin, REGION_BLOCKS, Version, WriteGroup};
 use crate::client::window::Size;
 use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
-use cluster::config::Revert;
+use cluster::config::{RegionSet, Regions, Revert};
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -67,6 +67,8 @@ pub(crate) struct Facts {
     pub mirrors: VecMap<MirrorId, Vec<Target>>,
     /// The last revert of each mirror's file system, if it has had one.
     pub reverts: VecMap<MirrorId, Revert>,
+    /// The regions that take no writes, because they have gone back to the pool.
+    pub unbacked: RegionSet,
 }
 
 /// Instructions for the shell, which performs them in order.
@@ -116,6 +118,8 @@ struct Group {
     counter: u64,
     /// Copies that have not acknowledged the group in this epoch.
     waiting: VecMap<DiskId, Attempt>,
+    /// A block that has lost its place. The group then fails in its turn, without its writes.
+    unbacked: Option<BlockNo>,
 }
 
 /// Estimates the size of a group's message.
@@ -175,6 +179,25 @@ impl Group {
             fresh_data: self.writes.fresh_data,
             slots,
         }
+    }
+
+    /// Gives up the writes if one of them lies in these regions, because the copies would refuse
+    /// them for ever. Only a wrong pointer gets past the promise of a trim.
+    fn avoid(&mut self, mirror: MirrorId, unbacked: &Regions) {
+        let mut ends = self.writes.writes.iter().flat_map(|write| write.ends());
+        if let Some(index) = ends.find(|index| unbacked.contains(index / REGION_BLOCKS)) {
+            self.unbacked = Some(BlockNo::new(mirror, index));
+            self.writes.writes.clear();
+        }
+    }
+
+    /// Reports a group that all copies have.
+    fn done(self, epoch: Epoch) -> Output {
+        let result = match self.unbacked {
+            Some(block) => Err(MirrorError::NoSuchBlock { block }),
+            None => Ok(Version::new(epoch, self.counter)),
+        };
+        Output::Done(self.ticket, result)
     }
 
     fn fenced(self) -> Output {
@@ -401,6 +424,7 @@ impl ClientCore {
             wseq,
             counter: 0,
             waiting: VecMap::new(),
+            unbacked: None,
         });
     }
 
@@ -515,10 +539,7 @@ impl ClientCore {
             queue.sent -= 1;
             queue.in_flight -= group.bytes;
             queue.completed = group.wseq;
-            out.push(Output::Done(
-                group.ticket,
-                Ok(Version::new(epoch, group.counter)),
-            ));
+            out.push(group.done(epoch));
         }
     }
 
@@ -575,13 +596,14 @@ impl ClientCore {
         // The new epoch may have other copies, so every incomplete group starts again. A copy also
         // ignores an announcement of the old epoch.
         if facts.epoch != self.facts.epoch {
-            for queue in self.queues.values_mut() {
+            for (mirror, queue) in &mut self.queues {
                 queue.sent = 0;
                 queue.announced = 0;
                 queue.in_flight = 0;
                 queue.broken.clear();
                 for group in &mut queue.groups {
                     group.waiting.clear();
+                    group.avoid(*mirror, facts.unbacked.in_mirror(*mirror));
                 }
             }
 

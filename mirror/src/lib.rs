@@ -35,8 +35,8 @@ pub mod testing;
 mod tests;
 
 pub use api::{
-    BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Origin,
-    Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
+    BlockDevice, BlockRead, BlockWrite, Completion, EmptyRegions, Kind, MirrorError, Mirrors,
+    Newer, Origin, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
 };
 pub use events::{
     CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport,

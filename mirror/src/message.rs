@@ -249,6 +249,8 @@ pub(crate) enum Request {
     /// Waits until the disk has read its repairs back, and asks which of these blocks have failed.
     /// It needs `Level::GUARDS`. Reply: `Worn`.
     ReadBack { mirror: MirrorId, blocks: Vec<u32> },
+    /// Asks for the empty regions of a mirror. It needs `Level::GUARDS`. Reply: `EmptyRegions`.
+    EmptyRegions { mirror: MirrorId },
 }
 
 /// How much of a region a server reads for [`Request::Inspect`].
@@ -423,6 +425,7 @@ pub(crate) enum Reply {
     },
     /// The blocks that the disk cannot read even after their repair.
     Worn(Vec<u32>),
+    EmptyRegions(crate::api::EmptyRegions),
 }
 
 /// A request or a reply, as it is sent.

@@ -34,5 +34,5 @@ pub use shell::meters;
 pub use shell::{
     AbsencePeers, Answerer, Claim, Feed, Feeds, FileUse, Follower, Forfeit, Heed, LockUse, Locks,
     LostLocks, Notices, Options, PolledLock, Polling, Promise, PulsarDisk, Question, Recall,
-    ReleaseError, Return, SavedLocks, Sld, Status, Storer,
+    RegionPromise, ReleaseError, Return, SavedLocks, Sld, Status, Storer, Vacancy,
 };

@@ -38,6 +38,10 @@ pub enum Bug {
     HidesOverruns,
     /// A fetch that the cache has dropped still brings its blocks.
     KeepsFetches,
+    /// A node keeps its lease of a region that has gone back to the pool.
+    KeepsTrimmedLeases,
+    /// A node that returns does not notice that regions have gone back to the pool.
+    IgnoresTrims,
 }
 
 /// The bug that a test has planted. The default is none.

@@ -32,6 +32,7 @@ mod absentees;
 mod admission;
 mod areas;
 mod background;
+mod backing;
 mod classes;
 mod command;
 mod config_space;
@@ -58,6 +59,7 @@ mod nodes;
 mod older_copies;
 mod outlived_disks;
 mod pool;
+mod regions;
 mod rejoin;
 mod release;
 mod restores;
@@ -83,6 +85,7 @@ pub(crate) use areas::{AREA_REGIONS_MAX, free_space_on};
 pub use background::{Background, Priority};
 pub use classes::{Choice, Class, ClassCommand, Classes, DiskClass, Part, Purpose};
 pub use command::{Applied, Command};
+pub(crate) use config_space::MapSpace;
 pub use drain::Drainee;
 pub use edits::{ReplicaEdit, ReplicaSettings, ScheduleEdit, SchedulePeriods};
 pub use events::EventPeriod;
@@ -99,6 +102,8 @@ pub use needs::{Need, NeededCopy};
 pub use older_copies::OlderCopies;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
+pub use regions::{RegionSet, Regions};
+pub(crate) use rejoin::EPOCH_MAX;
 pub use rejoin::UsedNumbers;
 pub use restores::{RestoreCommand, RestoreEnd, RestoreId, RestoreRecord};
 pub use retention::{Expiry, Retention, RetentionCommand, Work};
@@ -224,6 +229,9 @@ pub struct Config {
     /// The bytes that the disks have for their copies of the configuration, as far as reported.
     #[serde(skip)]
     pub config_space: VecMap<DiskId, u64>,
+    /// See [`Config::was_trimmed_after`].
+    #[serde(skip)]
+    pub unpromised_trims: VecMap<MirrorId, Epoch>,
 }
 
 /// The limits on the use of a join token.
@@ -334,7 +342,7 @@ pub enum DiskHealth {
 pub struct MirrorInfo {
     /// The file system that owns the mirror.
     pub fs: FsId,
-    /// Size in blocks.
+    /// The number of its indexes. See [`MirrorInfo::backed_blocks`] for the space that it takes.
     pub blocks: u32,
     /// The mirror's copies, each on a different disk.
     pub members: Vec<Member>,

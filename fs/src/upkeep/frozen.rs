@@ -404,6 +404,10 @@ impl StoredBlocks for Frozen {
         self.source.mirrors()
     }
 
+    fn backed_blocks(&self) -> u64 {
+        self.source.backed_blocks()
+    }
+
     fn stored<'a>(
         &'a self,
         blocks: &'a [BlockNo],

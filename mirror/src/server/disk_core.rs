@@ -72,6 +72,8 @@ pub enum MapBug {
     TagsAcrossBorders,
     /// A record of the log does not say that its copy is scattered.
     UnmarkedRecords,
+    /// The clearing of a trimmed region forgets all uncertain groups of its mirror.
+    ForgetsLiveGroups,
 }
 
 #[derive(Clone)]

@@ -29,7 +29,7 @@ use crate::format::places::SlotPlaces;
 use crate::message::{Reply, Request, Slot, WriteHead, WriteMode, Writer};
 use crate::repairs::positions::Positions;
 use crate::server::completions::Completions;
-use crate::server::disk_core::{Incoming, counter};
+use crate::server::disk_core::{Incoming, MapBug, counter};
 use crate::shell::devices::patient::Condition;
 use crate::shell::disk::{Disk, Faulted, Outcome, ReadEffort};
 use crate::shell::governor::Governor;
@@ -444,8 +444,8 @@ impl Server {
     }
 
     /// Resets blocks of an area that a copy has vacated, as if they had never been written. If
-    /// `blocks` is empty, forgets the copy's uncertain groups instead. Returns `None` if the area
-    /// is in use again, or if the disk accepts no more work.
+    /// `blocks` is empty, forgets the uncertain groups of a copy that has gone instead. Returns
+    /// `None` if the area is in use again, or if the disk accepts no more work.
     pub(crate) async fn clear(
         &self,
         disk: DiskId,
@@ -459,6 +459,11 @@ impl Server {
             let epoch = state.view.epoch();
             if !state.is_waste(disk, area) {
                 return None;
+            }
+
+            // After a trim the copy lives on, and a recovery may need its groups.
+            if blocks.is_empty() && state.keeps_groups(area.mirror, disk) {
+                return Some(Outcome::Written);
             }
 
             let mut incoming = Incoming::forget(area.mirror, None, epoch);
@@ -655,6 +660,7 @@ impl Server {
             Request::CountFree(copies) => self.count_free(copies)?,
             Request::Same { mirror, blocks } => answers::same(&copy(mirror)?, blocks).await?,
             Request::SkipEmpty { mirror, first } => self.skip_empty(&copy(mirror)?, mirror, first),
+            Request::EmptyRegions { mirror } => self.empty_regions(&copy(mirror)?, mirror),
             Request::Newer {
                 mirror,
                 first,
@@ -825,6 +831,18 @@ impl State {
     /// Whether the adopted configuration still lists an area of a disk as vacated.
     fn is_waste(&self, disk: DiskId, area: &Waste) -> bool {
         self.view.config.waste_to_clear(disk).any(|own| own == area)
+    }
+
+    fn keeps_groups(&self, mirror: MirrorId, disk: DiskId) -> bool {
+        let mut copies = self
+            .view
+            .config
+            .mirrors
+            .get(&mirror)
+            .into_iter()
+            .flat_map(|info| &info.members);
+        let has_bug = |disk: &Arc<Disk>| disk.with(|core| core.has_bug(MapBug::ForgetsLiveGroups));
+        copies.any(|copy| copy.disk == disk) && !self.disks.get(&disk).is_some_and(has_bug)
     }
 
     /// Records which copies start syncing. Their uncertain groups no longer matter, because

@@ -65,7 +65,7 @@ impl Writer {
             writer: Some(ORIGIN),
             ready: true,
             mirrors: VecMap::from([(M, targets)]),
-            reverts: VecMap::new(),
+            ..Facts::default()
         };
         self.step(|core, out| core.view(facts, out))
     }

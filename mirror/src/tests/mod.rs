@@ -42,6 +42,7 @@ mod slices;
 mod slow_sectors;
 mod stories;
 mod summary;
+mod thin;
 
 const BLOCKS: u32 = 1024;
 const DISK: u64 = 8 + 4096 + 3 * 1024 + 64;

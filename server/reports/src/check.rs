@@ -100,8 +100,8 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
     }
     lines.extend(snapshot_gaps(name, fs, found).await);
 
-    let [used, size] =
-        [found.blocks_used, found.blocks].map(|blocks| human(blocks * BLOCK_SIZE as u64));
+    let backed = fs.disk().backed_blocks();
+    let [used, size] = [found.blocks_used, backed].map(|blocks| human(blocks * BLOCK_SIZE as u64));
     let Report {
         directories,
         files,

@@ -19,7 +19,7 @@ pub type Copy = (MirrorId, DiskId);
 
 /// The bytes that one copy of a mirror takes.
 pub fn size(mirror: &MirrorInfo) -> u64 {
-    u64::from(mirror.blocks) * BLOCK_SIZE as u64
+    mirror.backed_blocks() * BLOCK_SIZE as u64
 }
 
 pub(crate) fn copies(config: &Config) -> BTreeSet<Copy> {

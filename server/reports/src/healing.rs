@@ -198,7 +198,7 @@ pub struct HealingStatus {
 }
 
 fn bytes_of(config: &Config, mirror: MirrorId) -> u64 {
-    u64::from(config.mirrors[&mirror].blocks) * BLOCK_SIZE as u64
+    config.mirrors[&mirror].backed_blocks() * BLOCK_SIZE as u64
 }
 
 fn absent_copies(config: &Config) -> VecSet<(MirrorId, DiskId)> {

@@ -13,6 +13,12 @@ pub trait StoredBlocks: Send + Sync {
     /// superblock.
     fn mirrors(&self) -> Vec<(MirrorId, u32)>;
 
+    /// The number of blocks that these mirrors have from the pool. The default knows no thin ones.
+    fn backed_blocks(&self) -> u64 {
+        let sizes = self.mirrors().into_iter();
+        sizes.map(|(_, blocks)| u64::from(blocks)).sum()
+    }
+
     /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may
     /// have newer versions.
     fn stored<'a>(

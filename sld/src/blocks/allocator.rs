@@ -27,8 +27,8 @@
 //!   disks. Otherwise its late return would take it from its new owner.
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it
 //!   (`reserved`).
-//! - No block of a `withheld` mirror is allocated before the allocator has entered a later
-//!   revision.
+//! - No block of a withheld mirror or region is allocated before the allocator has entered a later
+//!   revision. That also ends the leases of the regions that have gone back to the pool.
 //!
 //! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the
 //! order of the homes (`spread`), the holes for long files (`holes`), the blocks for removals
@@ -51,6 +51,7 @@ pub use streams::{Peers, STRIDE};
 use crate::api::{Extent, Mode, ReserveLeft, Use};
 use crate::tokens::holder::Forgotten;
 use apart::Apart;
+use cluster::config::RegionSet;
 use cluster::{BlockNo, MirrorId, Revision, VecSet};
 use mirror::{REGION_BLOCKS, Space};
 use pending::{Pending, PendingBlocks};
@@ -248,6 +249,8 @@ pub struct Allocator {
     /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their
     /// blocks.
     withheld: VecSet<MirrorId>,
+    /// The same for single regions.
+    withheld_regions: RegionSet,
     /// Mirrors with a copy on this node, or all if there is none. New directories and large files
     /// rotate between the first ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
@@ -562,15 +565,21 @@ impl Allocator {
 
     /// Whether this node may allocate in a region, if that has blocks to give.
     fn is_open(&self, id: RegionId, region: &Region) -> bool {
-        !region.closed && !self.away.contains(&id.0) && !self.withheld.contains(&id.0)
+        !region.closed && !self.away.contains(&id.0) && !self.is_withheld(id)
     }
 
-    /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their
-    /// regions.
+    fn is_withheld(&self, (mirror, number): RegionId) -> bool {
+        self.is_withholding()
+            && (self.withheld.contains(&mirror)
+                || self.withheld_regions.in_mirror(mirror).contains(number))
+    }
+
+    /// Follows a configuration. Ends the leases of the regions that no longer exist, and returns
+    /// these.
     pub fn enter(
         &mut self,
         revision: Revision,
-        exists: impl Fn(MirrorId) -> bool,
+        exists: impl Fn(RegionId) -> bool,
     ) -> Vec<RegionId> {
         if revision <= self.revision {
             return Vec::new();
@@ -578,11 +587,12 @@ impl Allocator {
 
         self.revision = revision;
         self.withheld.clear();
+        self.withheld_regions = RegionSet::default();
         let released: Vec<RegionId> = self
             .regions
             .keys()
             .copied()
-            .filter(|id| !exists(id.0))
+            .filter(|id| !exists(*id))
             .collect();
         for id in &released {
             drop(self.gone(*id));
@@ -604,9 +614,25 @@ impl Allocator {
         revision == self.revision
     }
 
-    /// Whether a promise keeps the allocator out of some mirrors.
+    /// Like `withhold`, for regions.
+    pub fn withhold_regions(&mut self, revision: Revision, regions: &RegionSet) -> bool {
+        if revision == self.revision {
+            self.withheld_regions = &self.withheld_regions | regions;
+        }
+        revision == self.revision
+    }
+
+    /// Whether a promise keeps the allocator out of some mirrors or regions.
     pub fn is_withholding(&self) -> bool {
-        !self.withheld.is_empty()
+        !self.withheld.is_empty() || !self.withheld_regions.is_empty()
+    }
+
+    /// The regions with blocks that this node has allocated or freed, and that the disks may not
+    /// show yet.
+    pub fn changing_regions(&self) -> RegionSet {
+        let pending = self.pending.iter().map(|(block, _)| block);
+        let regions = pending.chain(self.leaving.keys().copied()).map(split);
+        RegionSet::of_ranges(regions.map(|((mirror, number), _)| (mirror, number..number + 1)))
     }
 
     /// Whether a mirror has blocks that this node has allocated or freed, and that the disks may
@@ -1069,6 +1095,7 @@ impl Allocator {
             away,
             revision,
             withheld,
+            withheld_regions,
             homes,
             streams,
             apart,
@@ -1083,6 +1110,7 @@ impl Allocator {
             away,
             revision,
             withheld,
+            withheld_regions,
             homes,
             streams,
             apart,

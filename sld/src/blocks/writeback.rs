@@ -46,6 +46,7 @@ use crate::api::{
     After, Block, Content, Extent, FlushTarget, ObjectId, Operation, Write, WriteClass,
 };
 use crate::planted::{Bug, Planted};
+use cluster::config::{RegionSet, Regions};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
 use mirror::{Kind, Ownership, Tag, WriteGroup};
 use runs::Runs;
@@ -472,6 +473,15 @@ impl WriteBack {
             .values()
             .map(|version| version.block.mirror)
             .collect()
+    }
+
+    /// The regions in which versions write or free blocks.
+    pub fn dirty_regions(&self) -> RegionSet {
+        let extents = self.versions.values().map(|version| version.extent());
+        RegionSet::of_ranges(extents.map(|blocks| {
+            let indexes = blocks.start.index..blocks.end().index;
+            (blocks.start.mirror, Regions::around(indexes))
+        }))
     }
 
     /// Applies an operation in memory, and records the order in which its writes must become

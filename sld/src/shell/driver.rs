@@ -8,7 +8,7 @@ use crate::blocks::allocator::Outcome;
 use crate::blocks::writeback::{Settled, Submission, Ticket};
 use crate::blocks::young::Young;
 use cluster::config::Life;
-use cluster::{BlockNo, Incarnation, MirrorId};
+use cluster::{BlockNo, Epoch, Incarnation, MirrorId};
 use mirror::{Kind, MirrorError, Origin, Version};
 use parking_lot::MutexGuard;
 use std::collections::BTreeSet;
@@ -207,11 +207,12 @@ impl DiskShared {
         }
     }
 
-    /// Whether a trim has taken a mirror, and the others have declared this incarnation dead.
+    /// Whether a trim has taken space from a mirror, and the others have declared this incarnation
+    /// dead.
     fn was_trimmed_without(&self, incarnation: Incarnation, mirror: MirrorId) -> bool {
         let config = self.config();
         config.filesystems.contains_key(&self.fs)
-            && config.is_released(mirror)
+            && config.was_trimmed_after(mirror, Epoch(0))
             && config.has_ended(Life(self.node.cluster.local(), incarnation))
     }
 

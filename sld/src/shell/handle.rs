@@ -564,6 +564,10 @@ impl StoredBlocks for PulsarDisk {
         self.shared.mirrors()
     }
 
+    fn backed_blocks(&self) -> u64 {
+        self.shared.config().size_of(self.shared.fs)
+    }
+
     fn stored<'a>(
         &'a self,
         blocks: &'a [BlockNo],

@@ -34,6 +34,7 @@ mod reverts;
 mod search;
 mod snapshot_point;
 mod suspects;
+mod trim;
 mod usage;
 mod view;
 
@@ -47,3 +48,4 @@ pub use notices::{Answerer, FileUse, Heed, Notices, Question, Storer};
 pub use recall::Recall;
 pub use release::{Promise, ReleaseError};
 pub use returning::{AbsencePeers, Forfeit, Return};
+pub use trim::{RegionPromise, Vacancy};

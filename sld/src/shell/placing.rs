@@ -175,11 +175,7 @@ impl DiskShared {
                 return false;
             };
             steps.iter().any(|step| {
-                let Some(mirror) = step.new_mirror() else {
-                    return false;
-                };
-                let (peers, is_here) =
-                    self.peers_on(&config, mirror.copies.iter().map(|(disk, _)| *disk));
+                let (peers, is_here) = self.peers_on(&config, step.growing_disks().into_iter());
                 is_here >= are_here && !peers.is_empty() && Some(peers) != own
             })
         };

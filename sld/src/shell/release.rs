@@ -13,15 +13,18 @@
 //!
 //! Excludes: the messages between the nodes, and the choice of the mirrors (both in `node`).
 
-use super::disk::{DiskShared, PulsarDisk};
+use super::disk::{DiskShared, PulsarDisk, State};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
+use crate::blocks::allocator::RegionId;
+use crate::planted::Bug;
 use cluster::config::{Absentees, Level, PoolCommand};
 use cluster::{
     BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision, VecMap, VecSet,
 };
 use mirror::{Kind, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The time after which a node ends its promise. Its writers may be waiting for that.
@@ -42,7 +45,7 @@ pub struct Promise {
     pub mirrors: VecSet<MirrorId>,
 }
 
-/// Why no mirror went back to the pool.
+/// Why no space went back to the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReleaseError {
     /// The configuration does not allow a release now.
@@ -66,49 +69,25 @@ impl PulsarDisk {
         &'a self,
         excused: &'a Absentees,
     ) -> BoxFuture<'a, Result<VecSet<MirrorId>, DiskError>> {
-        Box::pin(async move {
-            let config = self.shared.config();
-            let spaces = self.shared.spaces(&config, super::view::Scope::All).await?;
-            let empty = spaces
-                .into_iter()
-                .filter(|(_, space)| space.free == space.blocks)
-                .map(|(mirror, _)| mirror);
-            Ok(config.releasable_of(self.shared.fs, &empty.collect(), excused))
-        })
+        Box::pin(async move { Ok(self.vacancy(excused).await?.mirrors) })
     }
 
     /// Gives a promise. Returns those of its mirrors in which this node has no unfinished
     /// allocation, write or free. Returns `None` unless this node has recovered in the promise's
     /// revision.
     pub fn promise(&self, promise: &Promise) -> Option<VecSet<MirrorId>> {
-        let shared = &self.shared;
-        let revision = promise.revision;
-        let view = shared.node.cluster.view().borrow().clone();
-        let is_ready =
-            view.member && view.config.revision() == revision && view.recovered >= Layer::Sld;
-        let mut state = shared.state.lock();
-        let is_first = !state.allocator.is_withholding();
-
-        if !is_ready
-            || promise.fs != shared.fs
-            || !state.allocator.withhold(revision, &promise.mirrors)
-        {
-            return None;
-        }
-
-        let mut idle = &promise.mirrors - &state.wb.dirty_mirrors();
-        idle.retain(|mirror| !state.allocator.is_changing(*mirror));
-        drop(state);
-        if is_first {
-            let disk = shared.clone();
-            shared.node.spawn(async move {
-                let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(revision)).await;
-                let mirrors = VecSet::new();
-                disk.end_revision(revision, PoolCommand::Release { revision, mirrors })
-                    .await;
-            });
-        }
-        Some(idle)
+        let Promise {
+            fs,
+            revision,
+            mirrors,
+        } = promise;
+        self.shared.give_promise(*fs, *revision, |state| {
+            state.allocator.withhold(*revision, mirrors).then(|| {
+                let mut idle = mirrors - &state.wb.dirty_mirrors();
+                idle.retain(|mirror| !state.allocator.is_changing(*mirror));
+                idle
+            })
+        })
     }
 
     /// Gives those of the mirrors back to the pool that are empty, and returns them. The caller may
@@ -128,19 +107,8 @@ impl PulsarDisk {
         Box::pin(async move {
             let shared = &self.shared;
             let mirrors = shared.without_tagged(mirrors).await;
-            let mut views = shared.node.cluster.view();
-            let _ = tokio::time::timeout(
-                PROMISE_MAX,
-                views.wait_for(|view| view.recovered == Layer::Fs),
-            )
-            .await;
-            let view = views.borrow().clone();
-            let config = &view.config;
-            let revision = view.config.revision();
-
-            if !(view.member && view.recovered == Layer::Fs && has_enough_nodes(config, excused)) {
-                return Err(ReleaseError::NotReady);
-            }
+            let config = &shared.config_for_release(excused).await?;
+            let revision = config.revision();
 
             let mirrors = config.releasable_of(shared.fs, &mirrors, excused);
             if mirrors.is_empty() {
@@ -203,6 +171,55 @@ fn release_in(config: &Config, mirrors: VecSet<MirrorId>) -> PoolCommand {
 }
 
 impl DiskShared {
+    /// Runs `withhold` if this node has recovered in a revision, and sees to it that the revision
+    /// ends.
+    pub(super) fn give_promise<T>(
+        self: &Arc<Self>,
+        fs: FsId,
+        revision: Revision,
+        withhold: impl FnOnce(&mut State) -> Option<T>,
+    ) -> Option<T> {
+        let view = self.node.cluster.view().borrow().clone();
+        let is_ready =
+            view.member && view.config.revision() == revision && view.recovered >= Layer::Sld;
+        if !is_ready || fs != self.fs {
+            return None;
+        }
+
+        let mut state = self.state.lock();
+        let is_first = !state.allocator.is_withholding();
+        let idle = withhold(&mut state)?;
+        drop(state);
+
+        if is_first {
+            let disk = self.clone();
+            self.node.spawn(async move {
+                let _ = tokio::time::timeout(PROMISE_MAX, disk.end_of(revision)).await;
+                let mirrors = VecSet::new();
+                disk.end_revision(revision, PoolCommand::Release { revision, mirrors })
+                    .await;
+            });
+        }
+        Some(idle)
+    }
+
+    /// Waits a moment for a configuration in which all nodes can promise.
+    pub(super) async fn config_for_release(
+        &self,
+        excused: &Absentees,
+    ) -> Result<Arc<Config>, ReleaseError> {
+        let mut views = self.node.cluster.view();
+        let recovered = views.wait_for(|view| view.recovered == Layer::Fs);
+        let _ = tokio::time::timeout(PROMISE_MAX, recovered).await;
+
+        let view = views.borrow().clone();
+        if view.member && view.recovered == Layer::Fs && has_enough_nodes(&view.config, excused) {
+            Ok(view.config.clone())
+        } else {
+            Err(ReleaseError::NotReady)
+        }
+    }
+
     pub(super) fn is_released(&self, mirror: MirrorId) -> bool {
         self.config().is_released(mirror)
     }
@@ -213,9 +230,14 @@ impl DiskShared {
         state.wb.is_dirty(object) || state.cache.has_object(object)
     }
 
-    /// Ends the promises of earlier revisions, and the leases in mirrors that have gone back to the
-    /// pool.
+    /// Ends the promises of earlier revisions, and the leases of the regions that have gone back to
+    /// the pool.
     pub(super) fn forget_released(&self, config: &Config) {
+        let keeps_leases = self.node.options.planted.is(Bug::KeepsTrimmedLeases);
+        let is_gone = |(mirror, region): RegionId| {
+            let is_unbacked = config.mirrors.contains_key(&mirror) && !config.backs(mirror, region);
+            config.is_released(mirror) || is_unbacked && !keeps_leases
+        };
         let regions = {
             let mut state = self.state.lock();
             state
@@ -226,7 +248,7 @@ impl DiskShared {
                 .leases
                 .keys()
                 .copied()
-                .filter(|region| config.is_released(region.0))
+                .filter(|region| is_gone(*region))
                 .collect();
             for waiting in denied
                 .iter()
@@ -237,7 +259,7 @@ impl DiskShared {
 
             state
                 .allocator
-                .enter(config.revision(), |mirror| !config.is_released(mirror))
+                .enter(config.revision(), |region| !is_gone(region))
         };
         for region in regions {
             self.node
@@ -255,13 +277,8 @@ impl DiskShared {
             .iter()
             .filter(|(id, _)| mirrors.contains(id) && config.in_sync_disks(**id).len() == 1)
         {
-            for first in (0..mirror.blocks).step_by(REGION_BLOCKS as usize) {
-                let tags = self
-                    .node
-                    .mirrors
-                    .tags(BlockNo::new(*id, first), REGION_BLOCKS)
-                    .await;
-                if !tags.is_ok_and(|tags| tags.iter().all(|(tag, _)| tag.kind == Kind::Free)) {
+            for region in mirror.backed().numbers() {
+                if !self.has_free_tags(*id, region).await {
                     untagged.remove(id);
                     break;
                 }
@@ -269,6 +286,13 @@ impl DiskShared {
         }
 
         untagged
+    }
+
+    /// Reads the tags of a region, and returns whether all call their blocks free.
+    pub(super) async fn has_free_tags(&self, mirror: MirrorId, region: u32) -> bool {
+        let first = BlockNo::new(mirror, region * REGION_BLOCKS);
+        let tags = self.node.mirrors.tags(first, REGION_BLOCKS).await;
+        tags.is_ok_and(|tags| tags.iter().all(|(tag, _)| tag.kind == Kind::Free))
     }
 
     async fn empty_on_all_copies(
@@ -294,7 +318,7 @@ impl DiskShared {
     }
 
     /// Returns when a revision has ended, or the node stops.
-    async fn end_of(&self, revision: Revision) {
+    pub(super) async fn end_of(&self, revision: Revision) {
         let _ = self
             .node
             .cluster
@@ -304,7 +328,7 @@ impl DiskShared {
     }
 
     /// Proposes a release until the revision has ended, for whatever reason.
-    async fn end_revision(&self, revision: Revision, release: PoolCommand) {
+    pub(super) async fn end_revision(&self, revision: Revision, release: PoolCommand) {
         let release = Command::Pool(release);
         tokio::select! {
             biased;

@@ -2,8 +2,8 @@
 //! `docs/internals/protocol.md` explains the rule.
 //!
 //! The node keeps an unwritten change unless another node has used its object, or one that is tied
-//! to it, or a trim has taken one of their mirrors. It keeps a lock unless another node has had a
-//! conflicting one, or has called the bytes free. Without proof it loses both.
+//! to it, or a trim has taken space from one of their mirrors. It keeps a lock unless another node
+//! has had a conflicting one, or has called the bytes free. Without proof it loses both.
 //!
 //! Invariants:
 //! - The node first takes its locks, tokens and regions again, and then asks. So no use falls
@@ -23,7 +23,7 @@ use crate::api::{Mode, ObjectId};
 use crate::blocks::writeback::TiedSet;
 use crate::planted::Bug;
 use crate::tokens::message::fs_of;
-use cluster::{BoxFuture, Config, Epoch, FsId, Layer, VecMap};
+use cluster::{BoxFuture, Config, Epoch, FsId, Layer, MirrorId, VecMap};
 use mirror::Completion;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -88,7 +88,7 @@ pub enum Forfeit {
     /// See `IDLE_MAX`.
     #[error("it could not take its files back in time")]
     Stalled,
-    /// The mirror looked empty to the others. That is no use, so no peer reports it.
+    /// The space looked empty to the others. That is no use, so no peer reports it.
     #[error("the space of the changes has gone back to the pool")]
     Trimmed,
 }
@@ -401,9 +401,11 @@ impl Returning<'_> {
             {
                 proof.forfeit(Forfeit::Snapshot, &sets);
             } else {
-                let is_trimmed = |set: &mut TiedSet| {
-                    set.mirrors.iter().any(|mirror| config.is_released(*mirror))
+                let was_trimmed = |mirror: &MirrorId| {
+                    config.was_trimmed_after(*mirror, before.epoch)
+                        && !self.node.options.planted.is(Bug::IgnoresTrims)
                 };
+                let is_trimmed = |set: &mut TiedSet| set.mirrors.iter().any(was_trimmed);
                 let trimmed = Vec::from_iter(sets.extract_if(.., is_trimmed));
                 proof.forfeit(Forfeit::Trimmed, &trimmed);
 

@@ -21,6 +21,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 const USAGE_AGE: Duration = Duration::from_secs(1);
 
 impl DiskShared {
+    /// The mirrors of the file system, each with the number of its backed blocks.
+    fn backed_in(&self, config: &Config) -> Vec<(MirrorId, u64)> {
+        let mirrors = self.mirrors_in(config).into_iter();
+        mirrors
+            .map(|(id, _)| (id, config.mirrors[&id].backed_blocks()))
+            .collect()
+    }
+
     /// Asks the mirrors for their space in parallel. Once one mirror has replied, it does not wait
     /// long for the others.
     pub(super) async fn spaces(
@@ -28,7 +36,7 @@ impl DiskShared {
         config: &Config,
         scope: Scope,
     ) -> Result<Vec<(MirrorId, Space)>, DiskError> {
-        let mut asked = self.mirrors_in(config);
+        let mut asked = self.backed_in(config);
         if asked
             .iter()
             .any(|(mirror, _)| is_within_reach(config, *mirror))
@@ -40,7 +48,7 @@ impl DiskShared {
         let mut asking = JoinSet::new();
         for &(mirror, blocks) in &asked {
             let space = self.node.mirrors.space(mirror);
-            asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
+            asking.spawn(async move { (mirror, blocks, space.await) });
         }
 
         let mut spaces = Vec::new();
@@ -146,12 +154,23 @@ impl DiskShared {
             }
         }
 
-        let config = self.config();
-        let mirrors = self.mirrors_in(&config);
+        // A count from another side of a trim or a refill would show their regions as used.
+        let (config, mirrors, (spaces, is_all)) = loop {
+            let config = self.config();
+            let mirrors = self.backed_in(&config);
+            let counts = self.free_counts(&config).await?;
+            let now = self.config();
+            let is_unchanged = |(id, blocks): &(MirrorId, u64)| {
+                let info = now.mirrors.get(id);
+                info.is_none_or(|info| info.backed_blocks() == *blocks)
+            };
+            if mirrors.iter().all(is_unchanged) {
+                break (config, mirrors, counts);
+            }
+        };
         let pooled = config.space_promised_to(self.fs);
         let pooled_away = config.space_away_for(self.fs);
         let may_data_spill = self.may_data_spill(&config, pooled + pooled_away);
-        let (spaces, is_all) = self.free_counts(&config).await?;
         let mut state = self.state.lock();
         let state = &mut *state;
         state.last_free.extend(spaces.iter().copied());
@@ -163,14 +182,18 @@ impl DiskShared {
             ..Usage::default()
         };
         for (mirror, blocks) in mirrors {
-            let free = state.last_free.get(&mirror).copied().unwrap_or_default();
+            // The count may be from before a trim.
+            let free = state
+                .last_free
+                .get(&mirror)
+                .map_or(0, |free| blocks.min(*free));
             if config.purpose_of(mirror) == Purpose::Structures && !may_data_spill {
                 // Programs take the free space for a promise to their data.
-                usage.blocks += u64::from(blocks).saturating_sub(free);
+                usage.blocks += blocks - free;
                 continue;
             }
 
-            usage.blocks += u64::from(blocks);
+            usage.blocks += blocks;
             let is_heard = spaces.is_empty() || spaces.iter().any(|(heard, _)| *heard == mirror);
             let sum = if is_heard {
                 &mut usage.free

@@ -900,3 +900,52 @@ async fn groups_in_flight_go_with_their_mirror() {
     assert_eq!(scene.come_back().await, report(0, 2, &[Forfeit::Trimmed]));
     assert_eq!(scene.numbers([pointing]).await, [0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn refills_hide_no_trim() {
+    let scene = Scene::new(14).await;
+    let world = &scene.world;
+    let [file] = scene.files().await;
+    let apart = scene.create_apart_from(file).await;
+    world.disk(1).flush(&[FlushTarget::All]).await.unwrap();
+    scene
+        .commit(one(Write {
+            content: Content::Free,
+            ..write(inode(apart), apart, 0, vec![])
+        }))
+        .await;
+
+    // The free reaches the disks, but their answer does not arrive.
+    let disk = world.disk(1);
+    tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
+    let groups = world.store.groups();
+    while world.store.groups() == groups {
+        tokio::task::yield_now().await;
+        tokio::time::advance(Duration::from_micros(1)).await;
+    }
+    world.store.kill_after_writes(ABSENT);
+    scene.depart().await;
+
+    // The trim and the refill erase the counter of the free.
+    crate::trim::join_pool(world);
+    let before = world.group.config();
+    let region = crate::trim::region_of(apart);
+    assert_eq!(
+        crate::trim::trim(world, &region, &before.absentees()).await,
+        region
+    );
+    world.store.clear(apart);
+    world.group.change(|config| {
+        config.mirrors = before.mirrors;
+        config.disks = before.disks;
+    });
+
+    let groups = world.store.groups();
+    assert_eq!(scene.come_back().await.kept, 0);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(
+        world.store.groups(),
+        groups,
+        "the node has repeated its free"
+    );
+}

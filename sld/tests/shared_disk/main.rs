@@ -21,5 +21,6 @@ mod runs;
 mod sleep;
 mod stories;
 mod tokens;
+mod trim;
 mod world;
 mod writeback;

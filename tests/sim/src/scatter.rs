@@ -5,8 +5,8 @@
 //! counts of the space stay right.
 
 use cluster::config::{
-    Applied, Command, Config, CopyMap, Level, Life, MapForm, NewCopy, NewMirror, PlanStep,
-    PoolCommand, Position, Runs,
+    Applied, Command, Config, CopyMap, Level, Life, NewCopy, NewMirror, PlanStep, PoolCommand,
+    Position, Runs,
 };
 use cluster::node::{Findings, Predecessor, Role, StorePosition};
 use cluster::{
@@ -30,7 +30,8 @@ fn shuffled(disk: DiskId, map: &CopyMap, blocks: u32) -> Runs {
     } else {
         regions.reverse();
     }
-    let runs = Runs::on_regions(regions.into_iter().map(|region| region..region + 1));
+    let places = regions.into_iter().map(|region| region..region + 1);
+    let runs = Runs::laying(&map.backed(blocks), places);
     runs.expect("the regions of a copy do not overlap")
 }
 
@@ -42,16 +43,23 @@ fn scattered(config: &Config, step: &PlanStep) -> Option<PlanStep> {
         return Some(PlanStep::AddScatteredMirror(fs, blocks, copies.collect()));
     }
 
+    if let PlanStep::Refill(mirror, additions) = step {
+        let blocks = config.mirrors.get(mirror)?.blocks;
+        let additions = additions.iter().map(|(disk, runs)| {
+            let places = CopyMap::scattered(runs.clone());
+            (*disk, shuffled(*disk, &places, blocks))
+        });
+        return Some(PlanStep::Refill(*mirror, additions.collect()));
+    }
+
     let NewCopy {
         mirror,
         disk,
         map,
         role,
     } = step.new_copy()?;
-    let blocks = config.mirrors.get(&mirror)?.blocks;
-    let is_contiguous = matches!(map.form(), MapForm::Contiguous(_));
-    is_contiguous
-        .then(|| PlanStep::AddScatteredCopy(mirror, disk, shuffled(disk, &map, blocks), role))
+    let runs = shuffled(disk, &map, config.mirrors.get(&mirror)?.blocks);
+    Some(PlanStep::AddScatteredCopy(mirror, disk, runs, role))
 }
 
 /// A cluster that rewrites the plans which its node proposes.

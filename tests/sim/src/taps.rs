@@ -267,6 +267,9 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         self.inner.skip_empty(first)
     }
+    fn empty_regions(&self, mirror: MirrorId) -> BoxFuture<'_, Option<mirror::EmptyRegions>> {
+        self.inner.empty_regions(mirror)
+    }
     fn region_free(
         &self,
         mirror: MirrorId,

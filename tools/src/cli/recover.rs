@@ -98,7 +98,7 @@ fn missing(config: &Config, me: NodeId) -> Vec<String> {
             Some(_) => &mut old,
             None => &mut none,
         };
-        *which.entry(&fs.name).or_default() += u64::from(mirror.blocks) * BLOCK_SIZE as u64;
+        *which.entry(&fs.name).or_default() += mirror.backed_blocks() * BLOCK_SIZE as u64;
     }
 
     let none = none.into_iter().map(|(fs, size)| {

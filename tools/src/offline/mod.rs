@@ -308,6 +308,11 @@ impl StoredBlocks for Source {
         sizes.collect()
     }
 
+    fn backed_blocks(&self) -> u64 {
+        let mirrors = self.info.mirrors.iter().copied().collect();
+        self.disks.config.blocks_in(&mirrors)
+    }
+
     fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
         Box::pin(async move {
             let reads = self.stored(&Vec::from_iter(blocks.blocks())).await?;

@@ -68,13 +68,18 @@ impl Solo {
             disk.waste = Vec::new();
         }
 
-        for copy in config
-            .mirrors
-            .values_mut()
-            .flat_map(|mirror| &mut mirror.members)
-        {
-            if let MemberState::Stale { since } = copy.state {
-                copy.state = MemberState::Syncing { since };
+        for mirror in config.mirrors.values_mut() {
+            // Only the real cluster can change a map. It updates such an outdated copy later.
+            let backed = mirror.backed();
+            let blocks = mirror.blocks;
+            mirror
+                .members
+                .retain(|copy| copy.map.backed(blocks) == backed);
+
+            for copy in &mut mirror.members {
+                if let MemberState::Stale { since } = copy.state {
+                    copy.state = MemberState::Syncing { since };
+                }
             }
         }
 

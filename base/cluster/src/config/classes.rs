@@ -220,7 +220,7 @@ impl Config {
         self.mirrors
             .iter()
             .filter(|(id, _)| self.part_of(**id) == Some(part))
-            .map(|(_, mirror)| u64::from(mirror.blocks))
+            .map(|(_, mirror)| mirror.backed_blocks())
             .sum()
     }
 
@@ -261,7 +261,7 @@ impl Config {
         let mut blocks = VecMap::new();
         for (mirror, _) in self.misplaced() {
             if let Some(part) = self.part_of(mirror) {
-                *blocks.entry(part).or_default() += u64::from(self.mirrors[&mirror].blocks);
+                *blocks.entry(part).or_default() += self.mirrors[&mirror].backed_blocks();
             }
         }
         blocks

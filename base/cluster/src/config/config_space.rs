@@ -4,13 +4,51 @@
 //! Every disk has [`CONFIG_SPACE_MIN`]. A node reports more only once the configuration has grown,
 //! so a small cluster stores nothing here.
 
-use super::{Applied, Config, Level, refuse};
+use super::{Applied, Config, Level, PlanStep, Runs, refuse};
 use crate::ids::DiskId;
 
 /// The bytes on a disk of the formats 1 and 2, and on the smallest one.
 const CONFIG_SPACE_MIN: u64 = 12 << 10;
 /// An upper estimate of the bytes of a run, and of those of the waste that it leaves.
 const RUN_BYTES: u64 = 16;
+/// An upper estimate of the bytes of a run alone, and of those of a copy without its runs.
+const ENTRY_BYTES: u64 = 8;
+
+/// The smallest space that a disk has for the configuration, and the part that is spoken for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MapSpace {
+    bytes: u64,
+    claimed_bytes: u64,
+}
+
+impl MapSpace {
+    /// The number of further runs that the maps may have. They leave half of the space to
+    /// everything else.
+    pub(crate) fn spare_runs(self) -> usize {
+        self.runs_within(self.bytes / 2)
+    }
+
+    /// The same for the new copies of thin mirrors. These cannot do without runs, so the trims must
+    /// not have used up theirs.
+    pub(crate) fn spare_runs_for_thin_copies(self) -> usize {
+        self.runs_within(self.bytes / 8 * 7)
+    }
+
+    fn runs_within(self, usable_bytes: u64) -> usize {
+        (usable_bytes.saturating_sub(self.claimed_bytes) / RUN_BYTES) as usize
+    }
+
+    /// Counts a step of a plan, so that the plan need not encode the configuration again.
+    pub(crate) fn claim(&mut self, step: &PlanStep) {
+        let count_all = |all: &[(DiskId, Runs)]| all.iter().map(|(_, runs)| runs.count()).sum();
+        let runs: usize = match step {
+            PlanStep::AddScatteredCopy(_, _, runs, _) => runs.count(),
+            PlanStep::AddScatteredMirror(_, _, all) | PlanStep::Refill(_, all) => count_all(all),
+            _ => 0,
+        };
+        self.claimed_bytes += 2 * ENTRY_BYTES + runs as u64 * (RUN_BYTES + ENTRY_BYTES);
+    }
+}
 
 impl Config {
     /// The size of its encoding.
@@ -19,31 +57,36 @@ impl Config {
         encoded.expect("a configuration is plain data").len() as u64
     }
 
+    /// The size that it may reach without new runs. Each existing run can still leave waste, and a
+    /// kept one is stored beside its waste.
+    fn claimed_bytes(&self) -> u64 {
+        self.encoded_bytes() + self.count_runs() as u64 * RUN_BYTES
+    }
+
     /// Whether a node should report the space on one of its disks.
     #[must_use]
     pub fn awaits_config_space_of(&self, disk: DiskId) -> bool {
         self.level >= Level::GUARDS
             && self.serves(disk)
             && !self.config_space.contains_key(&disk)
-            && self.encoded_bytes() > CONFIG_SPACE_MIN / 4
+            && self.claimed_bytes() > CONFIG_SPACE_MIN / 4
     }
 
-    /// The number of further runs that the maps may have. They leave half of the smallest space to
-    /// everything else. A disk that is away and has never reported must not hold up the healing.
-    pub(crate) fn spare_runs(&self) -> usize {
+    /// The space for the maps. A disk that is away and has never reported must not hold up the
+    /// healing.
+    pub(crate) fn map_space(&self) -> MapSpace {
         if self.level < Level::GUARDS {
-            return 0;
+            return MapSpace::default();
         }
         let space_of = |disk: &DiskId| {
             let reported = self.config_space.get(disk).copied();
             reported.or(self.serves(*disk).then_some(CONFIG_SPACE_MIN))
         };
         let least = self.disks.keys().filter_map(space_of).min();
-        let usable = least.unwrap_or(CONFIG_SPACE_MIN) / 2;
-        let runs = (usable.saturating_sub(self.encoded_bytes()) / RUN_BYTES) as usize;
-
-        // Each existing run can still leave waste, and a kept one is stored beside its waste.
-        runs.saturating_sub(self.count_runs())
+        MapSpace {
+            bytes: least.unwrap_or(CONFIG_SPACE_MIN),
+            claimed_bytes: self.claimed_bytes(),
+        }
     }
 
     pub(super) fn note_config_space(&mut self, disk: DiskId, bytes: u64) -> Result<(), Applied> {

@@ -420,6 +420,10 @@ impl Config {
             }
         }
 
+        // A copy may have regions that its mirror has given back. The resync has not cleared them.
+        let backed = |(id, _): &(MirrorId, DiskId)| (*id, self.mirrors[id].backed());
+        let backed = crate::VecMap::from_iter(copies.iter().map(backed));
+
         let mut changed = false;
         let mut synced = Vec::new();
         let mut outdated = Vec::new();
@@ -478,6 +482,7 @@ impl Config {
         }
         for (mirror, disk) in synced {
             self.note_synced(mirror, disk);
+            self.narrow_copy(mirror, disk, &backed[&mirror]);
         }
         if changed {
             self.epoch = self.epoch.next();

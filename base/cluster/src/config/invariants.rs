@@ -55,12 +55,8 @@ impl Config {
                 "{id}: two copies on one disk"
             );
 
+            self.assert_backing(*id, mirror);
             for member in &mirror.members {
-                assert!(
-                    member.map.backs_exactly(mirror.blocks),
-                    "{id}: the map on {} has other regions",
-                    member.disk
-                );
                 let able = self.serves(member.disk) && !self.rollbacks.holds(*id, member.disk);
                 match member.state {
                     MemberState::InSync => {}

@@ -270,7 +270,9 @@ impl Config {
         }
         for copy in &info.members {
             if let Some(disk) = self.disks.get_mut(&copy.disk) {
-                disk.waste.retain(|area| area.mirror != id);
+                // An earlier trim may have left further waste of this mirror.
+                let is_kept = |area: &Waste| copy.map.index_at(area.base, info.blocks).is_some();
+                disk.waste.retain(|area| !is_kept(area));
             }
         }
 

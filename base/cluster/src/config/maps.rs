@@ -10,7 +10,7 @@
 //! has [`MapRun`]s, in a section of their own. Its member stores an address behind the end of every
 //! disk, so a program that misses the section finds no copy, rather than a wrong one.
 
-use super::{AREA_REGIONS_MAX, Config, Member, MemberState, MirrorInfo, REGION, Waste};
+use super::{AREA_REGIONS_MAX, Config, Member, MemberState, MirrorInfo, REGION, Regions, Waste};
 use crate::ids::{DiskId, MirrorId, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -50,6 +50,20 @@ impl MapRun {
         first..first + u64::from(self.regions)
     }
 
+    /// Its regions in the mirror. The run must belong to [`Runs`].
+    fn numbers(&self) -> Range<u32> {
+        self.region..self.region + self.regions
+    }
+
+    /// Some of its regions.
+    fn part(&self, numbers: Range<u32>) -> MapRun {
+        MapRun {
+            region: numbers.start,
+            disk_region: self.disk_region + (numbers.start - self.region),
+            regions: numbers.end - numbers.start,
+        }
+    }
+
     /// All its blocks. The run must belong to [`Runs`].
     fn piece(&self) -> Piece {
         Piece {
@@ -62,12 +76,14 @@ impl MapRun {
 
 /// The runs of a scattered copy, in the order of the mirror. None is empty, and they overlap
 /// neither in the mirror nor on the disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<MapRun>", into = "Vec<MapRun>")]
 pub struct Runs {
     all: Vec<MapRun>,
     /// The address behind the last block on the disk. Each request checks it.
     end_on_disk: u64,
+    /// The number of blocks in all runs. The planner often adds these up.
+    blocks: u64,
 }
 
 impl TryFrom<Vec<MapRun>> for Runs {
@@ -87,7 +103,12 @@ impl TryFrom<Vec<MapRun>> for Runs {
             return Err("the runs of a copy are malformed");
         }
         let end_on_disk = on_disk.last().map_or(0, |regions| regions.end * REGION);
-        Ok(Runs { all, end_on_disk })
+        let blocks = all.iter().map(|run| u64::from(run.regions) * REGION).sum();
+        Ok(Runs {
+            all,
+            end_on_disk,
+            blocks,
+        })
     }
 }
 
@@ -114,6 +135,76 @@ impl Runs {
             region = region.checked_add(regions)?;
         }
         Runs::try_from(all).ok()
+    }
+
+    /// Lays some regions of a mirror into the first of these regions of a disk, in this order.
+    /// `None` if they overlap, or are too few.
+    pub fn laying(
+        regions: &Regions,
+        on_disk: impl IntoIterator<Item = Range<u64>>,
+    ) -> Option<Runs> {
+        let mut gaps = on_disk.into_iter().filter(|gap| !gap.is_empty());
+        let mut gap = 0..0;
+        let mut all = Vec::new();
+        for mut rest in regions.ranges() {
+            while !rest.is_empty() {
+                if gap.is_empty() {
+                    gap = gaps.next()?;
+                }
+                let count = (gap.end - gap.start).min(rest.len() as u64);
+                all.push(MapRun {
+                    region: rest.start,
+                    disk_region: u32::try_from(gap.start).ok()?,
+                    regions: count as u32,
+                });
+                rest.start += count as u32;
+                gap.start += count;
+            }
+        }
+        Runs::try_from(all).ok()
+    }
+
+    /// The regions of the mirror that have places.
+    #[must_use]
+    pub fn backed(&self) -> Regions {
+        self.all.iter().map(MapRun::numbers).collect()
+    }
+
+    /// The regions of the disk that each run takes.
+    pub fn on_disk(&self) -> impl Iterator<Item = Range<u64>> {
+        self.all.iter().map(MapRun::on_disk)
+    }
+
+    /// The number of runs.
+    pub(crate) fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    /// The runs of both, with neighbours joined. `None` if they overlap.
+    pub(crate) fn with(&self, other: &Runs) -> Option<Runs> {
+        let mut all = [&self.all[..], &other.all].concat();
+        all.sort_unstable_by_key(|run| run.region);
+        all.dedup_by(|next, last| {
+            let follows = last.in_mirror().end == next.in_mirror().start
+                && last.on_disk().end == next.on_disk().start;
+            if follows {
+                last.regions += next.regions;
+            }
+            follows
+        });
+        Runs::try_from(all).ok()
+    }
+
+    /// The regions of the disk in which some unbacked regions would be in line with the run before
+    /// them, and then those for the run behind them.
+    pub(crate) fn places_that_join(&self, numbers: Range<u32>) -> impl Iterator<Item = Range<u64>> {
+        let behind = self.all.partition_point(|run| run.region < numbers.start);
+        let neighbours = self.all[behind.saturating_sub(1)..].iter().take(2);
+        neighbours.filter_map(move |run| {
+            let shifted = u64::from(run.disk_region) + u64::from(numbers.start);
+            let first = shifted.checked_sub(run.region.into())?;
+            Some(first..first + numbers.len() as u64)
+        })
     }
 
     /// The runs from the first one that ends behind an index.
@@ -237,11 +328,56 @@ impl CopyMap {
         }
     }
 
-    /// Whether it backs all blocks of a mirror with this many, and a scattered copy no others.
+    /// The regions that have places, in a mirror with this many blocks.
     #[must_use]
-    pub fn backs_exactly(&self, blocks: u32) -> bool {
-        let backed = |end| self.pieces(0..end).map(|piece| piece.blocks).sum::<u32>();
-        self.runs.is_none() || (backed(blocks) == blocks && backed(u32::MAX) == blocks)
+    pub fn backed(&self, blocks: u32) -> Regions {
+        match &self.runs {
+            None => Regions::whole(blocks),
+            Some(runs) => runs.backed(),
+        }
+    }
+
+    /// The number of blocks that the copy of a mirror with this many takes on its disk.
+    #[must_use]
+    pub fn backed_blocks(&self, blocks: u32) -> u64 {
+        self.runs.as_ref().map_or(blocks.into(), |runs| runs.blocks)
+    }
+
+    /// Its places as runs. `None` if a contiguous copy does not consist of whole regions.
+    pub(super) fn runs(&self, blocks: u32) -> Option<Arc<Runs>> {
+        if let Some(runs) = &self.runs {
+            return Some(Arc::clone(runs));
+        }
+
+        let area = self.base..self.end_on_disk(blocks);
+        if !area.start.is_multiple_of(REGION) || !area.end.is_multiple_of(REGION) {
+            return None;
+        }
+        let regions = area.start / REGION..area.end / REGION;
+        Runs::on_regions([regions]).map(Arc::new)
+    }
+
+    /// The same copy with only these of its regions.
+    pub(super) fn only(&self, regions: &Regions, blocks: u32) -> Option<CopyMap> {
+        let mut parts = Vec::new();
+        for run in &self.runs(blocks)?.all {
+            parts.extend(regions.within(run.numbers()).map(|part| run.part(part)));
+        }
+        Some(self.moved_to(Runs::try_from(parts).ok()?))
+    }
+
+    /// The same copy with further runs. `None` if they overlap its own.
+    pub(super) fn with(&self, further: &Runs, blocks: u32) -> Option<CopyMap> {
+        Some(self.moved_to(self.runs(blocks)?.with(further)?))
+    }
+
+    /// Another map for this copy. It keeps the identity, on which resyncs, checks and the judgement
+    /// of rollbacks rely.
+    fn moved_to(&self, runs: Runs) -> CopyMap {
+        CopyMap {
+            base: SCATTERED | self.id().number(),
+            runs: Some(Arc::new(runs)),
+        }
     }
 
     /// The identity of the copy. Compare this, and not the maps, to recognise a copy.

@@ -3,11 +3,11 @@
 //!
 //! Invariants:
 //! - A pooled file system never has more space than its limit, rounded up to a region. Only a
-//!   revert can bring more back (`kept_copies`).
+//!   revert can bring more back (`kept_copies`, `backing`).
 //! - It can grow while nodes are down. Copies on those nodes begin as stale.
 //!
 //! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`),
-//! shrinking (`release`).
+//! shrinking (`release`, `backing`).
 
 use super::{
     Absentees, Applied, Config, DiskHealth, Drainee, FsInfo, Level, PlanStep, RetentionCommand,
@@ -171,6 +171,15 @@ pub enum PoolCommand {
     },
     /// A disk has this many bytes for its copy of the configuration. It needs [`Level::GUARDS`].
     NoteConfigSpace(DiskId, u64),
+    /// Gives empty regions back to the pool in a new epoch, or else only ends the revision. It does
+    /// without the absent nodes and disks, and needs [`Level::GUARDS`].
+    Trim {
+        /// The revision for which all nodes that are up have promised not to use the regions. Any
+        /// other one ignores the command.
+        revision: Revision,
+        /// The regions. The command takes those that [`Config::trimmable_of`] selects.
+        regions: super::RegionSet,
+    },
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -213,7 +222,7 @@ impl Config {
         self.mirrors
             .values()
             .filter(|mirror| mirror.fs == fs)
-            .map(|mirror| u64::from(mirror.blocks))
+            .map(super::MirrorInfo::backed_blocks)
             .sum()
     }
 
@@ -296,6 +305,7 @@ impl Config {
             PoolCommand::ReleaseBesideAbsent { revision, mirrors } => {
                 self.release_beside_absent(*revision, mirrors)?;
             }
+            PoolCommand::Trim { revision, regions } => self.trim(*revision, regions)?,
             PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
 
             PoolCommand::Repaired(fs, began) => self.note_repaired(*fs, *began),

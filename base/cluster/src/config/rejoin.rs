@@ -11,7 +11,7 @@ use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The versions of blocks have no space for a higher epoch.
-const EPOCH_MAX: Epoch = Epoch((1 << 24) - 1);
+pub(crate) const EPOCH_MAX: Epoch = Epoch((1 << 24) - 1);
 
 /// The highest numbers on a node's disks. The cluster continues above them, so that nothing on
 /// these disks looks newer than its own state.

@@ -24,23 +24,33 @@ impl Config {
     /// Like [`Config::releasable`], but the copies on the `excused` disks need not confirm it.
     #[must_use]
     pub fn releasable_without(&self, fs: FsId, excused: &Absentees) -> VecSet<MirrorId> {
+        let first = self.filesystems.get(&fs).and_then(|fs| fs.mirrors.first());
+        let surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
+        let mut mirrors = self.confirming_mirrors(fs, excused);
+        mirrors.retain(|id| Some(id) != first && self.blocks_in(&[*id].into()) <= surplus);
+        mirrors
+    }
+
+    /// Whether a file system could give some space back if that were empty.
+    #[must_use]
+    pub fn may_shrink(&self, fs: FsId, excused: &Absentees) -> bool {
+        let mirrors = self.confirming_mirrors(fs, excused).into_iter();
+        let backed = mirrors.map(|id| (id, self.mirrors[&id].backed())).collect();
+        !self.releasable_without(fs, excused).is_empty()
+            || !self.trimmable_of(fs, &backed, excused).is_empty()
+    }
+
+    /// The mirrors of a file system whose copies can confirm that space is empty.
+    pub(super) fn confirming_mirrors(&self, fs: FsId, excused: &Absentees) -> VecSet<MirrorId> {
         let may_excuse = self.level >= Level::GUARDS && self.is_beyond_doubt(fs);
         let nobody = Absentees::default();
         let excused = if may_excuse { excused } else { &nobody };
 
         let info = self.filesystems.get(&fs).filter(|info| info.formatted);
-        let surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
         let is_settled =
             |id: &MirrorId| !self.has_reverted(*id) && self.has_copies_except(*id, excused);
-
-        let fits = |id: &MirrorId| self.blocks_in(&[*id].into()) <= surplus;
-        info.into_iter()
-            .flat_map(|info| &info.mirrors)
-            .skip(1)
-            .copied()
-            .filter(is_settled)
-            .filter(fits)
-            .collect()
+        let mirrors = info.into_iter().flat_map(|info| &info.mirrors);
+        mirrors.copied().filter(is_settled).collect()
     }
 
     /// Selects the newest of these mirrors that a file system can give back together.
@@ -77,7 +87,7 @@ impl Config {
         mirrors
             .iter()
             .filter_map(|id| self.mirrors.get(id))
-            .map(|mirror| u64::from(mirror.blocks))
+            .map(super::MirrorInfo::backed_blocks)
             .sum()
     }
 

@@ -167,7 +167,7 @@ impl Config {
             self.wanted(info) == 1
                 && self.in_sync_disks(mirror).iter().all(is_lost)
                 && self.can_take(disk, mirror)
-                && self.is_free(disk, &map, info.blocks)
+                && self.is_free(disk, &map, info.blocks, &info.backed())
         });
         if !is_possible {
             return Err(refuse("the cluster has changed meanwhile; try again"));

@@ -8,7 +8,7 @@
 
 use super::{
     Applied, Choice, Config, CopyMap, FsInfo, Level, MapForm, Member, MemberState, MirrorInfo,
-    REGION, Runs, refuse,
+    REGION, Regions, Runs, refuse,
 };
 use crate::VecSet;
 use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
@@ -84,6 +84,9 @@ pub enum PlanStep {
     AddScatteredCopy(MirrorId, DiskId, Runs, CopyRole),
     /// Like `AddMirror`, with the runs of each copy. It needs [`Level::GUARDS`].
     AddScatteredMirror(FsId, u32, Vec<(DiskId, Runs)>),
+    /// A mirror backs further regions, in these runs of each copy. The copies keep their order. It
+    /// needs [`Level::GUARDS`].
+    Refill(MirrorId, Vec<(DiskId, Runs)>),
 }
 
 /// Why a mirror gets a further copy. The log stores it, so add new ones at the end.
@@ -187,6 +190,16 @@ impl PlanStep {
             .is_some_and(|copy| matches!(copy.role, CopyRole::Replaces(_)))
     }
 
+    /// The disks on which it gives a file system further space.
+    #[must_use]
+    pub fn growing_disks(&self) -> Vec<DiskId> {
+        if let PlanStep::Refill(_, additions) = self {
+            return additions.iter().map(|(disk, _)| *disk).collect();
+        }
+        let copies = self.new_mirror().into_iter().flat_map(|new| new.copies);
+        copies.map(|(disk, _)| disk).collect()
+    }
+
     /// The mirror that it adds.
     #[must_use]
     pub fn new_mirror(&self) -> Option<NewMirror> {
@@ -271,6 +284,7 @@ impl Config {
             PlanStep::AddMirror { .. } | PlanStep::AddScatteredMirror(..) => step
                 .new_mirror()
                 .is_some_and(|mirror| self.can_add_mirror(&mirror)),
+            PlanStep::Refill(mirror, additions) => self.can_refill(*mirror, additions),
             PlanStep::AddFs { fs, copies, .. } => fs.0 == self.next.fs && *copies > 0,
             PlanStep::Choose(fs, choice) => {
                 self.filesystems.contains_key(fs)
@@ -295,7 +309,7 @@ impl Config {
         };
         has_reason
             && self.can_take(new.disk, new.mirror)
-            && self.is_free(new.disk, &new.map, mirror.blocks)
+            && self.is_free(new.disk, &new.map, mirror.blocks, &mirror.backed())
     }
 
     fn can_add_mirror(&self, NewMirror { fs, blocks, copies }: &NewMirror) -> bool {
@@ -307,9 +321,9 @@ impl Config {
             && (*blocks > 0 && blocks % REGION_BLOCKS == 0 && is_allowed)
             && nodes.len() == copies.len()
             && copies.iter().any(|(disk, _)| self.serves(*disk))
-            && copies
-                .iter()
-                .all(|(disk, map)| self.is_pooled(*disk) && self.is_free(*disk, map, *blocks))
+            && copies.iter().all(|(disk, map)| {
+                self.is_pooled(*disk) && self.is_free(*disk, map, *blocks, &Regions::whole(*blocks))
+            })
     }
 
     /// Takes a step without its check. The caller must begin the next revision or epoch.
@@ -366,6 +380,11 @@ impl Config {
                     self.pool.limits.insert(*fs, *limit);
                 }
             }
+            PlanStep::Refill(mirror, additions) => {
+                for (disk, runs) in additions {
+                    self.widen_copy(*mirror, *disk, runs);
+                }
+            }
             PlanStep::Choose(fs, choice) => {
                 self.classes.choices.insert(*fs, *choice);
             }
@@ -413,21 +432,27 @@ impl Config {
         !has_copy && !had_copy && self.serves(disk) && self.stays(disk)
     }
 
-    /// Whether a new copy of a mirror with `blocks` blocks may lie in these places.
-    pub(super) fn is_free(&self, disk: DiskId, map: &CopyMap, blocks: u32) -> bool {
+    /// Whether a map has free places for exactly these regions of a mirror with `blocks` blocks.
+    pub(super) fn is_free(
+        &self,
+        disk: DiskId,
+        map: &CopyMap,
+        blocks: u32,
+        regions: &Regions,
+    ) -> bool {
         let Some(info) = self.disks.get(&disk) else {
             return false;
         };
         let is_known = matches!(map.form(), MapForm::Contiguous(_)) || self.level >= Level::GUARDS;
-        if !is_known || !map.backs_exactly(blocks) || map.end_on_disk(blocks) > info.blocks {
+        if !is_known || map.backed(blocks) != *regions || map.end_on_disk(blocks) > info.blocks {
             return false;
         }
 
         let taken = self.taken_areas_on(disk);
         map.areas(0..blocks).all(|new| {
-            taken
-                .iter()
-                .all(|area| new.end <= area.start || area.end <= new.start)
+            // The taken areas do not overlap, so their ends are in order too.
+            let next = taken.partition_point(|area| area.end <= new.start);
+            taken.get(next).is_none_or(|area| new.end <= area.start)
         })
     }
 

@@ -41,6 +41,7 @@ const KEPT_COPIES: u32 = 54;
 /// This follows all sections that have members, because it completes these.
 const MAPS: u32 = 60;
 const CONFIG_SPACE: u32 = 61;
+const UNPROMISED_TRIMS: u32 = 62;
 
 /// Decodes the next value, and advances `rest`.
 pub(super) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -111,6 +112,9 @@ impl Config {
         }
         if !self.config_space.is_empty() {
             tagged.insert(CONFIG_SPACE, postcard::to_vec(&self.config_space)?);
+        }
+        if !self.unpromised_trims.is_empty() {
+            tagged.insert(UNPROMISED_TRIMS, postcard::to_vec(&self.unpromised_trims)?);
         }
         if self.background != super::Background::default() {
             tagged.insert(BACKGROUND, postcard::to_vec(&self.background)?);
@@ -232,6 +236,7 @@ impl Config {
             KEPT_COPIES => self.kept_copies = postcard::from_bytes(section)?,
             MAPS => postcard::from_bytes::<StoredMaps>(section)?.apply_to(self),
             CONFIG_SPACE => self.config_space = postcard::from_bytes(section)?,
+            UNPROMISED_TRIMS => self.unpromised_trims = postcard::from_bytes(section)?,
             BACKGROUND => self.background = postcard::from_bytes(section)?,
             CLASSES => self.classes = postcard::from_bytes(section)?,
             RETENTION => self.retention = postcard::from_bytes(section)?,

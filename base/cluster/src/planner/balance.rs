@@ -173,7 +173,7 @@ impl Draft {
                 if gap >= DISK_GAP + from.share(*size) + to.share(*size)
                     && self.config.can_take(*target, *id)
                 {
-                    let place = self.place_on(*target, to, *size);
+                    let place = self.place_on(*target, to, &self.config.mirrors[id]);
                     moves.extend(place.map(|place| ((gap, *size), *copy, place)));
                 }
             }

@@ -75,7 +75,7 @@ impl Draft {
         let mut mirrors = Vec::from_iter(misplaced.iter().map(|(id, _)| *id));
         mirrors.dedup();
         // Small mirrors fit the gaps that large ones leave.
-        mirrors.sort_by_key(|id| Reverse(self.config.mirrors[id].blocks));
+        mirrors.sort_by_key(|id| Reverse(self.config.mirrors[id].backed_blocks()));
 
         for id in mirrors {
             // Each move takes space from writers until it ends.

@@ -3,7 +3,8 @@
 use super::space::{PoolDisk, Space};
 use crate::VecSet;
 use crate::config::{
-    Command, Config, CopyMap, CopyRole, MirrorInfo, NewCopy, PlanStep, PoolCommand, REGION,
+    Command, Config, CopyMap, CopyRole, MapSpace, MirrorInfo, NewCopy, PlanStep, PoolCommand,
+    REGION,
 };
 use crate::ids::{DiskId, MirrorId, NodeId};
 use std::cell::OnceCell;
@@ -14,8 +15,10 @@ pub(super) struct Draft {
     pub config: Config,
     pub space: Space,
     pub steps: Vec<PlanStep>,
-    /// See [`Config::spare_runs`], which encodes the whole configuration. Few plans need it.
-    pub spare_runs: OnceCell<usize>,
+    /// See [`Config::map_space`], which encodes the whole configuration. Few plans need it.
+    pub map_space: OnceCell<MapSpace>,
+    /// The mirrors that differ from the real configuration, because this plan assumes their repair.
+    pub in_repair: VecSet<MirrorId>,
 }
 
 /// The place of a new copy.
@@ -25,8 +28,9 @@ pub(super) struct CopyPlace {
     pub map: CopyMap,
 }
 
+/// The number of regions that a new copy of a mirror needs.
 pub(super) fn regions_of(mirror: &MirrorInfo) -> u64 {
-    u64::from(mirror.blocks) / REGION
+    mirror.backed_blocks() / REGION
 }
 
 impl Draft {
@@ -35,7 +39,8 @@ impl Draft {
             config: config.clone(),
             space: Space::of(config),
             steps: Vec::new(),
-            spare_runs: OnceCell::new(),
+            map_space: OnceCell::new(),
+            in_repair: VecSet::new(),
         }
     }
 
@@ -69,8 +74,10 @@ impl Draft {
 
     pub(super) fn push(&mut self, step: PlanStep) {
         self.config.take_step(&step);
+        if let Some(map_space) = self.map_space.get_mut() {
+            map_space.claim(&step);
+        }
         self.steps.push(step);
-        self.spare_runs.take();
     }
 
     pub(super) fn add_copy(&mut self, mirror: MirrorId, place: CopyPlace, role: CopyRole) {
@@ -90,17 +97,28 @@ impl Draft {
 
     /// The number of further runs that the maps may have.
     pub(super) fn spare_runs(&self) -> usize {
-        *self.spare_runs.get_or_init(|| self.config.spare_runs())
+        self.map_space().spare_runs()
     }
 
-    /// The place of a copy with `size` regions on one disk.
+    fn map_space(&self) -> MapSpace {
+        *self.map_space.get_or_init(|| self.config.map_space())
+    }
+
+    /// The place for a new copy of a mirror on one disk.
     pub(super) fn place_on(
         &self,
         disk: DiskId,
         pool_disk: &PoolDisk,
-        size: u64,
+        mirror: &MirrorInfo,
     ) -> Option<CopyPlace> {
-        let map = pool_disk.map_for(size, || self.spare_runs())?;
+        let runs_max = || {
+            if mirror.is_thin() {
+                self.map_space().spare_runs_for_thin_copies()
+            } else {
+                self.spare_runs()
+            }
+        };
+        let map = pool_disk.map_for(mirror, runs_max)?;
         Some(CopyPlace { disk, map })
     }
 
@@ -163,7 +181,7 @@ impl Draft {
 
         disks
             .into_iter()
-            .find_map(|(disk, pool_disk)| self.place_on(*disk, pool_disk, size))
+            .find_map(|(disk, pool_disk)| self.place_on(*disk, pool_disk, mirror))
     }
 
     /// Like `place`, for a copy that replaces the one on `from`. The mirror must keep its number of

@@ -237,7 +237,7 @@ fn require_space_in_class(end: &Config, command: &Command) -> Result<(), String>
         ));
     }
 
-    let mib: u64 = mirrors().map(|mirror| u64::from(mirror.blocks) / 256).sum();
+    let mib: u64 = mirrors().map(|mirror| mirror.backed_blocks() / 256).sum();
     if mib > 0 {
         return Err(format!(
             "class {class} has no room for {mib} MiB of the copies of {name}: add disks of that \
@@ -315,7 +315,7 @@ fn require_space(
         .filter(|id| end.mirrors[id].members.iter().any(is_stuck) || !lacked.contains(id));
     let stuck = stuck.map(|id| &end.mirrors[&id]);
     match stuck
-        .map(|mirror| u64::from(mirror.blocks) / 256)
+        .map(|mirror| mirror.backed_blocks() / 256)
         .sum::<u64>()
     {
         0 => Ok(()),

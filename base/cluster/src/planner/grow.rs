@@ -12,10 +12,10 @@
 use super::draft::{Draft, regions_of};
 use super::space::{DomainSpace, Space, power_below};
 use crate::config::{
-    AREA_REGIONS_MAX, Applied, Choice, Command, Config, Part, PlanStep, Purpose, REGION, Sizing,
-    check_name,
+    AREA_REGIONS_MAX, Applied, Choice, Command, Config, MirrorInfo, Part, PlanStep, Purpose,
+    REGION, Runs, Sizing, check_name,
 };
-use crate::ids::{FsId, MirrorId, NodeId};
+use crate::ids::{DiskId, FsId, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
 
@@ -47,10 +47,6 @@ const NUMBERS_MARGIN: u32 = 1 << 20;
 
 /// The regions that each pair of nodes has in common mirrors.
 type Pairs = VecMap<(NodeId, NodeId), u64>;
-
-/// A disk, and the first region of a copy there. A new mirror needs no scattered copies, because it
-/// can be as small as the gaps.
-type GapPlace = (crate::DiskId, u64);
 
 /// A file system to create.
 #[derive(Clone, Debug)]
@@ -128,8 +124,8 @@ impl Config {
         }
     }
 
-    /// Whether this is one of the users' first file systems. One block keeps a whole mirror, so
-    /// many small file systems with wide mirrors would keep much space from a large one.
+    /// Whether this is one of the users' first file systems. Each keeps an extension, so many
+    /// small file systems with wide mirrors would keep much space from a large one.
     fn is_among_oldest(&self, fs: FsId, count: u64) -> bool {
         let all = self.filesystems.iter();
         let of_users = all.filter(|(_, info)| !info.name.starts_with(SERVICES_PREFIX));
@@ -274,8 +270,10 @@ impl Draft {
             }
         }
 
+        let is_changed = |id: &&MirrorId| draft.config.mirrors.get(*id) != config.mirrors.get(*id);
         Draft {
             steps: Vec::new(),
+            in_repair: config.mirrors.keys().filter(is_changed).copied().collect(),
             ..draft
         }
     }
@@ -403,76 +401,113 @@ impl Draft {
     }
 
     /// Adds up to `count` mirrors of up to `size` regions each, and `total` regions in all. They
-    /// lie on the disks of `space`.
+    /// lie on the disks of `space`. Refills of as many regions take the place of a mirror.
     fn add_mirrors(&mut self, part: Part, mut space: Space, size: u64, count: u64, mut total: u64) {
         let fs = part.fs;
         let mut pairs = Pairs::new();
         for mirror in self.config.mirrors.values() {
             let disks: Vec<_> = mirror.members.iter().map(|copy| copy.disk).collect();
-            self.note_pairs(&mut pairs, &disks, u64::from(mirror.blocks) / REGION);
+            self.note_pairs(&mut pairs, &disks, regions_of(mirror));
         }
 
         for _ in 0..count.min(NUMBERS_MARGIN.into()) {
-            let sizes =
-                std::iter::successors(Some(power_below(size.min(total))), |size| Some(size / 2));
+            let wanted = size.min(total);
+            let mut refilled = 0;
+            while let Some(regions) = self.refill(part, &mut space, wanted - refilled) {
+                refilled += regions;
+            }
+            total -= refilled;
+            if refilled > 0 {
+                continue;
+            }
+
+            let sizes = std::iter::successors(Some(power_below(wanted)), |size| Some(size / 2));
             let found = sizes
                 .take_while(|size| *size > 0)
                 .find_map(|size| Some((size, self.lay_out(&space, fs, size, &pairs)?)));
-            let Some((size, mut places)) = found else {
+            let Some((size, mut disks)) = found else {
                 return;
             };
             if self.config.class_for(part).is_some() {
-                self.avoid_absent_disks(fs, size, &mut places);
+                self.avoid_absent_disks(fs, size, &mut disks);
             }
 
-            self.note_pairs(
-                &mut pairs,
-                &Vec::from_iter(places.iter().map(|(disk, _)| *disk)),
-                size,
-            );
-            for (disk, start) in &places {
-                self.space.take(*disk, *start..start + size);
-                space.take(*disk, *start..start + size);
-            }
-
-            let areas = places
-                .into_iter()
-                .map(|(disk, start)| (disk, start * REGION))
-                .collect();
-            let id = MirrorId(self.config.next.mirror);
-            self.push(PlanStep::AddMirror {
-                fs,
-                blocks: (size * REGION) as u32,
-                areas,
-            });
-            if part.purpose == Purpose::Structures {
-                self.push(PlanStep::ForStructures(id));
+            self.note_pairs(&mut pairs, &disks, size);
+            if self.add_mirror(part, &mut space, size, &disks).is_none() {
+                return;
             }
             total -= size;
         }
     }
 
+    /// Adds a mirror of `size` regions on these disks.
+    fn add_mirror(
+        &mut self,
+        part: Part,
+        space: &mut Space,
+        size: u64,
+        disks: &[DiskId],
+    ) -> Option<()> {
+        let mut copies = Vec::new();
+        let mut areas = Vec::new();
+        for &disk in disks {
+            let places = self.space.0[&disk].places_for(size)?;
+            if let [place] = &places[..] {
+                areas.push((disk, place.start * REGION));
+            }
+            copies.push((disk, Runs::on_regions(places)?));
+        }
+        for (disk, runs) in &copies {
+            for regions in runs.on_disk() {
+                self.space.take(*disk, regions.clone());
+                space.take(*disk, regions);
+            }
+        }
+
+        let id = MirrorId(self.config.next.mirror);
+        let fs = part.fs;
+        let blocks = (size * REGION) as u32;
+        if areas.len() == copies.len() {
+            self.push(PlanStep::AddMirror { fs, blocks, areas });
+        } else {
+            self.push(PlanStep::AddScatteredMirror(fs, blocks, copies));
+        }
+        if part.purpose == Purpose::Structures {
+            self.push(PlanStep::ForStructures(id));
+        }
+        Some(())
+    }
+
+    /// The most gaps that each copy of a new mirror may take. It could be as small as one gap, but
+    /// thin mirrors leave thousands.
+    fn gaps_per_copy(&self, fs: FsId) -> usize {
+        if !self.config.mirrors.values().any(MirrorInfo::is_thin) {
+            return 1;
+        }
+        let copies = usize::from(self.config.filesystems[&fs].copies);
+        (self.spare_runs() / copies).max(1)
+    }
+
     /// Moves the places on absent disks to running ones of any class. A class whose running disks
     /// are partly full would otherwise give new data fewer current copies than the pool can.
-    fn avoid_absent_disks(&self, fs: FsId, size: u64, places: &mut [GapPlace]) {
-        let is_absent = |place: &GapPlace| !self.space.0[&place.0].serves;
-        while let Some(absent) = places.iter().position(is_absent) {
+    fn avoid_absent_disks(&self, fs: FsId, size: u64, disks: &mut [DiskId]) {
+        let is_absent = |disk: &DiskId| !self.space.0[disk].serves;
+        while let Some(absent) = disks.iter().position(is_absent) {
             let whole = self.space.domain_space(&self.config, fs);
-            let domain_of =
-                |place: &GapPlace| whole.domains.get(&self.space.0[&place.0].node).copied();
-            let mut taken = Vec::from_iter(places.iter().map(domain_of));
+            let domain_of = |disk: &DiskId| whole.domains.get(&self.space.0[disk].node).copied();
+            let mut taken = Vec::from_iter(disks.iter().map(domain_of));
             taken.remove(absent);
 
-            let mut offers = self.space.offers(size, &whole);
-            offers.retain(|offer| offer.serves && !taken.contains(&domain_of(&offer.place)));
+            let mut offers = self.space.offers(size, self.gaps_per_copy(fs), &whole);
+            offers.retain(|offer| offer.serves && !taken.contains(&domain_of(&offer.disk)));
             let Some(offer) = offers.first() else {
                 return;
             };
-            places[absent] = offer.place;
+            disks[absent] = offer.disk;
         }
     }
 
-    fn note_pairs(&self, pairs: &mut Pairs, disks: &[crate::DiskId], size: u64) {
+    fn note_pairs(&self, pairs: &mut Pairs, disks: &[DiskId], size: u64) {
         let nodes = self.nodes_of(disks);
         for pair in nodes
             .iter()
@@ -482,13 +517,13 @@ impl Draft {
         }
     }
 
-    /// Chooses the places of a new mirror. Running domains come first, and among them those with
+    /// Chooses the disks of a new mirror. Running domains come first, and among them those with
     /// the most space. Where the free space is nearly equal, nodes that share little become
     /// partners, so that the rebuild of a node reads from all others.
-    fn lay_out(&self, space: &Space, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<GapPlace>> {
+    fn lay_out(&self, space: &Space, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<DiskId>> {
         let domain_space = space.domain_space(&self.config, fs);
         let copies = usize::from(self.config.filesystems.get(&fs)?.copies);
-        let offers = space.offers(size, &domain_space);
+        let offers = space.offers(size, self.gaps_per_copy(fs), &domain_space);
         let roomy = space.0.values().filter(|disk| disk.serves && disk.free > 0);
         let running = roomy.filter_map(|disk| domain_space.domains.get(&disk.node));
         let running = VecSet::from_iter(running).len();
@@ -519,23 +554,24 @@ impl Draft {
                 >= running.min(chosen.len()).max(1);
             let is_thrifty = after.deliverable(copies) + size >= domain_space.deliverable(copies)
                 || (size, slack) == (1, 0) && !awaits_reclaim;
-            (is_safe && is_thrifty).then(|| chosen.iter().map(|offer| offer.place).collect())
+            (is_safe && is_thrifty).then(|| chosen.iter().map(|offer| offer.disk).collect())
         })
     }
 }
 
 impl Space {
-    /// The best place that each domain has for a copy, the best one first.
-    fn offers(&self, size: u64, domain_space: &DomainSpace) -> Vec<Offer> {
+    /// The best disk that each domain has for a copy in up to `gaps_max` gaps, the best one first.
+    fn offers(&self, size: u64, gaps_max: usize, domain_space: &DomainSpace) -> Vec<Offer> {
         let nodes = self.by_node();
         let mut offers = Vec::new();
         for (disk, pool_disk) in &self.0 {
             let Some(&domain) = domain_space.domains.get(&pool_disk.node) else {
                 continue;
             };
-            let Some(start) = pool_disk.fit(size) else {
+            let places = pool_disk.places_for(size);
+            if places.is_none_or(|places| places.len() > gaps_max) {
                 continue;
-            };
+            }
 
             let node = pool_disk.node;
             let serves = pool_disk.serves;
@@ -550,7 +586,7 @@ impl Space {
                     node,
                     serves,
                     free_space,
-                    place: (*disk, start),
+                    disk: *disk,
                 },
                 pool_disk.fill(),
             ));
@@ -572,7 +608,7 @@ impl Space {
     }
 }
 
-/// A place for a copy of a new mirror.
+/// A disk for a copy of a new mirror.
 #[derive(Clone, Copy, Debug)]
 struct Offer {
     domain: NodeId,
@@ -580,5 +616,5 @@ struct Offer {
     serves: bool,
     /// The free regions of the domain.
     free_space: u64,
-    place: GapPlace,
+    disk: DiskId,
 }

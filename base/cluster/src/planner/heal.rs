@@ -22,7 +22,7 @@ impl Draft {
             Reverse((
                 config.wanted(mirror).saturating_sub(exist),
                 config.wanted(mirror).saturating_sub(stay),
-                mirror.blocks,
+                mirror.backed_blocks(),
             ))
         });
 

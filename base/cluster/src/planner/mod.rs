@@ -12,7 +12,8 @@
 //! 6. Even out the nodes, and then the disks of each node (`balance`).
 //!
 //! Only the leader's clocks know that a copy is overdue, so it asks [`stand_ins()`] separately. A
-//! node that needs space plans its own growth (`grow`), and reclaims stand-ins (`reclaim`).
+//! node that needs space plans its own growth (`grow`, `refill`), and reclaims stand-ins
+//! (`reclaim`).
 //!
 //! `Draft::place` chooses the place of a copy, and `Draft::lay_out` the places of a new mirror.
 //!
@@ -34,6 +35,7 @@ mod heal;
 mod keep;
 mod make_space;
 mod reclaim;
+mod refill;
 mod space;
 mod spare;
 mod stand_ins;

@@ -77,7 +77,7 @@ pub fn reclaim_on(config: &Config, disk: DiskId, blocks: u64) -> Option<Command>
     while sum < blocks
         && let Some((mirror, disk)) = candidates.pop()
     {
-        sum += u64::from(config.mirrors[&mirror].blocks);
+        sum += config.mirrors[&mirror].backed_blocks();
         reclaimed.insert((mirror, disk));
     }
     command_for(reclaimed)
@@ -175,7 +175,12 @@ impl Config {
             let is_unfinished = !self.rollbacks.is_filled(id, disk);
             let current = self.count_copies(mirror, |copy| self.is_current(copy));
             let fs_size = self.size_of(mirror.fs);
-            (is_unfinished, current, fs_size, Reverse(mirror.blocks))
+            (
+                is_unfinished,
+                current,
+                fs_size,
+                Reverse(mirror.backed_blocks()),
+            )
         });
     }
 
@@ -234,7 +239,7 @@ impl Config {
         let mut absent = VecSet::new();
         for (id, _) in self.stand_ins.all() {
             let mirror = &self.mirrors[id];
-            blocks += u64::from(mirror.blocks);
+            blocks += mirror.backed_blocks();
             let disks = mirror.members.iter().map(|copy| copy.disk);
             absent.extend(disks.filter(|disk| !self.serves(*disk)));
         }

@@ -21,6 +21,7 @@ pub(super) struct PoolDisk {
     pub free: u64,
     /// The regions of stand-ins that count as space for writers, although they are no gaps yet.
     pub lent: u64,
+    /// They are in order. A pool with thin mirrors has thousands.
     gaps: Vec<Range<u64>>,
 }
 
@@ -61,19 +62,40 @@ impl PoolDisk {
             .map(|(_, start)| start)
     }
 
-    /// The places of a copy: one gap if possible, or else the largest ones. Those keep the order of
-    /// the disk, so that a stream seeks only forwards. `runs_max` limits their number.
-    pub(super) fn map_for(&self, size: u64, runs_max: impl FnOnce() -> usize) -> Option<CopyMap> {
+    /// The places for so many regions: one gap if possible, or else the largest ones. Those keep
+    /// the order of the disk, so that a stream seeks only forwards.
+    pub(super) fn places_for(&self, size: u64) -> Option<Vec<Range<u64>>> {
         if let Some(start) = self.fit(size) {
-            return Some(CopyMap::contiguous(start * REGION));
+            return Some(std::iter::once(start..start + size).collect());
         }
 
         let mut parts = self.largest_gaps(size)?;
         parts.sort_unstable_by_key(|part| part.start);
-        if parts.len() > runs_max() {
-            return None;
+        Some(parts)
+    }
+
+    /// The map for a new copy of a mirror, with at most `runs_max` runs.
+    pub(super) fn map_for(
+        &self,
+        mirror: &MirrorInfo,
+        runs_max: impl FnOnce() -> usize,
+    ) -> Option<CopyMap> {
+        let places = self.places_for(super::draft::regions_of(mirror))?;
+        if let [place] = &places[..]
+            && !mirror.is_thin()
+        {
+            return Some(CopyMap::contiguous(place.start * REGION));
         }
-        Runs::on_regions(parts).map(CopyMap::scattered)
+
+        let runs = Runs::laying(&mirror.backed(), places)?;
+        (runs.count() <= runs_max()).then(|| CopyMap::scattered(runs))
+    }
+
+    pub(super) fn has_gap_for(&self, area: &Range<u64>) -> bool {
+        let next = self.gaps.partition_point(|gap| gap.end < area.end);
+        self.gaps
+            .get(next)
+            .is_some_and(|gap| gap.start <= area.start)
     }
 
     /// Takes this many regions from the largest gaps; `None` if the disk has fewer.
@@ -94,15 +116,16 @@ impl PoolDisk {
     }
 
     pub(super) fn take(&mut self, area: Range<u64>) {
-        let before = self.in_gaps();
-        let rests = self.gaps.iter().flat_map(|gap| {
-            [
-                gap.start..gap.end.min(area.start),
-                gap.start.max(area.end)..gap.end,
-            ]
-        });
-        self.gaps = rests.filter(|gap| !gap.is_empty()).collect();
-        self.free -= before - self.in_gaps();
+        let first = self.gaps.partition_point(|gap| gap.end <= area.start);
+        let count = self.gaps[first..].partition_point(|gap| gap.start < area.end);
+        let mut rests = Vec::new();
+        for gap in &self.gaps[first..first + count] {
+            let taken = gap.start.max(area.start)..gap.end.min(area.end);
+            self.free -= taken.end - taken.start;
+            rests.extend([gap.start..taken.start, taken.end..gap.end]);
+        }
+        rests.retain(|gap| !gap.is_empty());
+        self.gaps.splice(first..first + count, rests);
     }
 
     /// The regions that writers can get.

@@ -43,7 +43,7 @@ impl Config {
             .mirrors
             .values()
             .filter(|mirror| mirror.fs == fs)
-            .map(|mirror| u64::from(mirror.blocks))
+            .map(crate::config::MirrorInfo::backed_blocks)
             .sum();
         Some((size, (config, fs)))
     }

@@ -74,7 +74,11 @@ pub fn stand_ins(
     );
     mirrors.sort_by_key(|id| {
         let mirror = &config.mirrors[id];
-        (sizes[&mirror.fs], mirror.fs, Reverse(mirror.blocks))
+        (
+            sizes[&mirror.fs],
+            mirror.fs,
+            Reverse(mirror.backed_blocks()),
+        )
     });
 
     let mut draft = Draft::of(config);
@@ -94,7 +98,7 @@ pub fn stand_ins(
 
             match draft.place_stand_in(id, &present, &limits) {
                 Ok(place) => {
-                    limits.spend(place.disk, mirror.blocks.into());
+                    limits.spend(place.disk, mirror.backed_blocks());
                     draft.add_copy(id, place, CopyRole::StandIn);
                 }
                 Err(obstacle) => {
@@ -201,7 +205,7 @@ impl Limits {
         for (id, mirror) in &config.mirrors {
             for copy in &mirror.members {
                 if !config.rollbacks.is_filled(*id, copy.disk) {
-                    limits.spend(copy.disk, mirror.blocks.into());
+                    limits.spend(copy.disk, mirror.backed_blocks());
                 }
             }
         }
@@ -283,7 +287,7 @@ impl Draft {
             let kept = limits.kept_free.get(&disk).copied().unwrap_or(0);
             self.space.0[&disk].free >= regions_of(mirror) + kept
         };
-        let suits = |disk| leaves_space(disk) && limits.storage_takes(disk, mirror.blocks.into());
+        let suits = |disk| leaves_space(disk) && limits.storage_takes(disk, mirror.backed_blocks());
         if let Some(place) = self.place(&self.space, id, others, suits) {
             return Ok(place);
         }

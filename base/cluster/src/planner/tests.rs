@@ -9,6 +9,7 @@ use crate::testing::Rng;
 mod classes;
 mod scattered;
 mod stand_ins;
+mod thin;
 
 const FS: FsId = FsId(1);
 /// 4,000 GiB.

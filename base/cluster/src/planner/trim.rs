@@ -1,13 +1,23 @@
-//! Decides how many empty mirrors a file system keeps, and when its growth should wait for cleared
-//! space.
+//! Decides how many empty mirrors and regions a file system keeps, and when its growth should wait
+//! for cleared space.
 
 use crate::VecSet;
-use crate::config::{Applied, Config, Move, Part, Purpose, REGION};
-use crate::ids::{FsId, MirrorId};
+use crate::config::{Applied, Config, EPOCH_MAX, Move, Part, Purpose, REGION, RegionSet};
+use crate::ids::{FsId, MirrorId, REGION_BLOCKS};
 use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::ops::Range;
 
 /// With space for this many extensions, the next one can choose its places freely.
 const AMPLE: u64 = 2;
+/// The most ranges in one trim. That bounds its promises and its command.
+const RANGES_MAX: usize = 4096;
+
+fn longest_first(regions: &RegionSet) -> Vec<(MirrorId, Range<u32>)> {
+    let mut ranges = Vec::from_iter(regions.ranges());
+    ranges.sort_by_key(|(mirror, range)| Reverse((range.len(), *mirror)));
+    ranges
+}
 
 impl Config {
     /// Like [`Config::space_for`], once the moves in progress have ended, the reclaimed
@@ -116,19 +126,88 @@ impl Config {
         empty
     }
 
-    /// Whether a missing copy, a stand-in, a misplaced copy or another part could use the space of
-    /// this part.
+    /// Selects the empty regions that a part gives back while nobody waits for them.
+    ///
+    /// It keeps one extension, in empty mirrors and in the shortest ranges, which would cost the
+    /// most runs. Less than half of an extension is not worth an epoch.
+    pub fn dispensable_regions(&self, part: Part, empty: &RegionSet) -> RegionSet {
+        let mut own = empty.clone();
+        own.retain(|mirror, _| self.part_of(mirror) == Some(part));
+        let empty_blocks = own.blocks();
+        let in_use = self.size_of_part(part).saturating_sub(empty_blocks);
+        let (mirrors, regions) = self.extension(part, in_use);
+        let reserve = mirrors * regions;
+
+        let mut surplus = (empty_blocks / REGION).saturating_sub(reserve);
+        own.retain(|mirror, regions| !regions.covers(&self.mirrors[&mirror].backed()));
+        if surplus.min(own.blocks() / REGION) < reserve.div_ceil(2) {
+            return RegionSet::default();
+        }
+
+        let shortened = longest_first(&own).into_iter().map(|(mirror, range)| {
+            let taken = surplus.min(range.len() as u64);
+            surplus -= taken;
+            (mirror, range.end - taken as u32..range.end)
+        });
+        RegionSet::of_ranges(shortened)
+    }
+
+    /// Selects the longest ranges of a trim for which the maps have space.
+    #[must_use]
+    pub fn affordable(&self, regions: &RegionSet) -> RegionSet {
+        if regions.is_empty() || !self.has_spare_epochs() {
+            return RegionSet::default();
+        }
+
+        let mut spare_runs = self.map_space().spare_runs();
+        let mut ranges = longest_first(regions);
+        ranges.retain(|(mirror, range)| {
+            let rest = spare_runs.checked_sub(self.runs_for_trim(*mirror, range));
+            rest.inspect(|rest| spare_runs = *rest).is_some()
+        });
+        ranges.truncate(RANGES_MAX);
+        RegionSet::of_ranges(ranges)
+    }
+
+    /// An upper estimate of the runs that the trim of a range adds, with its waste.
+    fn runs_for_trim(&self, id: MirrorId, range: &Range<u32>) -> usize {
+        let mirror = &self.mirrors[&id];
+        let has_neighbour =
+            self.backs(id, range.end) || range.start > 0 && self.backs(id, range.start - 1);
+        if !has_neighbour {
+            // Its runs only turn into waste. So full maps can still shrink.
+            return 0;
+        }
+
+        let indexes = range.start * REGION_BLOCKS..range.end * REGION_BLOCKS;
+        let copies = mirror.members.iter();
+        let pieces = copies.flat_map(|copy| copy.map.pieces(indexes.clone()));
+        pieces.count() + mirror.members.len()
+    }
+
+    /// Whether trims and refills may begin epochs. They leave half of all numbers to the changes
+    /// that the cluster cannot do without.
+    pub(super) fn has_spare_epochs(&self) -> bool {
+        self.epoch.0 < EPOCH_MAX.0 / 2
+    }
+
+    /// Whether a stand-in could use the space of this part, or anything waits for it.
     fn is_space_needed(&self, part: Part) -> bool {
+        let mut copies = self.mirrors.values().flat_map(|mirror| &mirror.members);
+        copies.any(|copy| !self.serves(copy.disk)) || self.is_space_awaited(part)
+    }
+
+    /// Whether a missing copy, a misplaced copy or another part could use the space of this part.
+    #[must_use]
+    pub fn is_space_awaited(&self, part: Part) -> bool {
         let class = self.class_for(part);
         let competes = |other: &Part| {
             let wanted = self.class_for(*other);
             class.is_none() || wanted.is_none() || wanted == class
         };
         let mut parts = self.filesystems.keys().flat_map(|fs| self.parts_of(*fs));
-        let mut copies = self.mirrors.values().flat_map(|mirror| &mirror.members);
 
         self.lacking().next().is_some()
-            || copies.any(|copy| !self.serves(copy.disk))
             || self.misplaced_blocks().keys().any(competes)
             || parts.any(|other| other != part && competes(&other) && self.runs_short(other))
     }

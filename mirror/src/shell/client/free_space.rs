@@ -2,7 +2,7 @@
 
 use super::Client;
 use super::sources::Source;
-use crate::api::{MirrorError, REGION_BLOCKS, RegionFree, Space};
+use crate::api::{EmptyRegions, MirrorError, REGION_BLOCKS, RegionFree, Space};
 use crate::message::{Reply, Request};
 use crate::shell::server::carriers::Carriers;
 use crate::shell::tasks::parallel;
@@ -27,6 +27,25 @@ impl Client {
         }
 
         Some(found.into_iter().min()?.max(first))
+    }
+
+    /// See [`crate::Mirrors::empty_regions`].
+    pub(super) async fn empty_everywhere(&self, mirror: MirrorId) -> Option<EmptyRegions> {
+        let view = self.ready().await.ok()?;
+        let mut answers = Vec::new();
+        for source in self.sources(&view, mirror, 0) {
+            let request = Request::EmptyRegions { mirror };
+            let reply = self.ask(view.epoch(), source.node, source.disk, request);
+            let (Reply::EmptyRegions(empty), _) = reply.await? else {
+                return None;
+            };
+            answers.push(empty);
+        }
+
+        answers.into_iter().reduce(|all, one| EmptyRegions {
+            likely: &all.likely & &one.likely,
+            proven: &all.proven & &one.proven,
+        })
     }
 
     /// See [`crate::Mirrors::region_free`].

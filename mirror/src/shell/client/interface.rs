@@ -3,8 +3,8 @@
 use super::mending::compare_tags;
 use super::{Client, owners};
 use crate::api::{
-    BlockRead, Completion, MirrorError, Mirrors, Origin, Ownership, RegionFree, Space, Tag,
-    Version, WriteGroup,
+    BlockRead, Completion, EmptyRegions, MirrorError, Mirrors, Origin, Ownership, RegionFree,
+    Space, Tag, Version, WriteGroup,
 };
 use crate::message::TAGS_MAX;
 use crate::shell::meters;
@@ -85,6 +85,10 @@ impl Mirrors for Client {
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         Box::pin(async move { self.next_used(first).await.unwrap_or(first) })
+    }
+
+    fn empty_regions(&self, mirror: MirrorId) -> BoxFuture<'_, Option<EmptyRegions>> {
+        Box::pin(self.empty_everywhere(mirror))
     }
 
     fn region_free(

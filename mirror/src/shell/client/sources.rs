@@ -146,11 +146,13 @@ pub(crate) fn facts(view: &View) -> Facts {
         }
     }
 
+    let thin = config.mirrors.iter().filter(|(_, info)| info.is_thin());
     Facts {
         epoch: view.epoch(),
         writer,
         ready: view.recovered >= Layer::Mirror,
         mirrors: mirrors.chain(kept).collect(),
         reverts,
+        unbacked: thin.map(|(id, info)| (*id, info.unbacked())).collect(),
     }
 }

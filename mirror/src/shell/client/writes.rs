@@ -385,8 +385,9 @@ impl Client {
         }
     }
 
-    /// Checks that a group's blocks exist. Panics if the caller has built a malformed group.
+    /// Checks that a group's blocks have places. Panics if the caller has built a malformed group.
     fn check_group(view: &View, mirror: MirrorId, group: &WriteGroup) -> Result<(), MirrorError> {
+        let info = view.config.mirrors.get(&mirror);
         let mut result = Ok(());
         for write in &group.writes {
             let is_whole = write
@@ -405,9 +406,11 @@ impl Client {
                 "a write without contents lies in one region"
             );
 
-            let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));
-            if let Err(error) = Self::check_block(view, last) {
-                result = Err(error);
+            for index in write.ends() {
+                if !info.is_some_and(|info| info.backs(index)) {
+                    let block = BlockNo::new(mirror, index);
+                    result = Err(MirrorError::NoSuchBlock { block });
+                }
             }
         }
 

@@ -76,7 +76,7 @@ fn is_waste(client: &Client, disk: DiskId, area: &Waste) -> bool {
 /// Returns `None` if the caller must try again.
 async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste) -> Option<()> {
     config_sync::on_disk(disk).await;
-    // A trim ends no epoch, so a repair of the former copy may still wait in the disk's queue.
+    // A release ends no epoch, so a repair of the former copy may still wait in the disk's queue.
     disk.barrier().await.then_some(())?;
     let map = area.map();
     let mut first = 0;
@@ -106,7 +106,7 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
         first = disk.with(|core| map.find(rest, |blocks| core.summary.skip_unwritten(blocks)));
     }
 
-    // The uncertain groups of the old copy are useless, and would stay in the log.
+    // The uncertain groups of a copy that has gone are useless, and would stay in the log.
     client.server.clear(id, area, &[]).await?;
     if !disk.barrier().await {
         return None;

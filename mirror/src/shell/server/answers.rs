@@ -204,7 +204,8 @@ pub(super) async fn owners(copy: &Copy, claims: &[Ownership]) -> Reply {
 
 /// Reports the copy's free space.
 pub(super) fn space(copy: &Copy) -> Reply {
-    Reply::Space(Space::of(copy.blocks, copy.free_counts()))
+    let backed = copy.map.backed_blocks(copy.blocks) as u32;
+    Reply::Space(Space::of(backed, copy.free_counts()))
 }
 
 /// Says for each block whether its contents here are the peer's.

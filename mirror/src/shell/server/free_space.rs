@@ -4,7 +4,7 @@
 //! answers of all current copies, and the only current copy first checks its tags.
 
 use super::{Copy, Server};
-use crate::api::REGION_BLOCKS;
+use crate::api::{EmptyRegions, REGION_BLOCKS};
 use crate::format::TagEntry;
 use crate::message::Reply;
 use crate::shell::disk::Faulted;
@@ -47,6 +47,26 @@ impl Server {
         Ok(Reply::Free { words, clock })
     }
 
+    /// Reports the regions in which no block is in use.
+    pub(super) fn empty_regions(&self, copy: &Copy, mirror: MirrorId) -> Reply {
+        let is_alone = self.has_one_current_copy(mirror);
+        let mut likely = Vec::new();
+        let mut proven = Vec::new();
+        for (region, free) in (0..).zip(copy.free_counts()) {
+            if free == REGION_BLOCKS {
+                likely.push(region..region + 1);
+                if !is_alone || copy.is_confirmed_empty(region * REGION_BLOCKS) {
+                    proven.push(region..region + 1);
+                }
+            }
+        }
+
+        Reply::EmptyRegions(EmptyRegions {
+            likely: likely.into_iter().collect(),
+            proven: proven.into_iter().collect(),
+        })
+    }
+
     /// Reports the first block from `first` on that may be in use.
     pub(super) fn skip_empty(&self, copy: &Copy, mirror: MirrorId, first: u32) -> Reply {
         let rest = copy.rest_from(first);
@@ -74,6 +94,16 @@ impl Copy {
         self.region_of(index).is_none_or(|region| {
             self.disk
                 .with(|core| core.is_bitmap_confirmed(region.area()))
+        })
+    }
+
+    /// Whether the region of a block is surely empty. A read of its tags may correct its bits at
+    /// any time, so this looks at them again.
+    fn is_confirmed_empty(&self, index: u32) -> bool {
+        self.region_of(index).is_some_and(|region| {
+            self.disk.with(|core| {
+                core.is_bitmap_confirmed(region.area()) && core.bitmap.count(region.area()) == 0
+            })
         })
     }
 

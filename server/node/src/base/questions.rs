@@ -4,7 +4,7 @@
 //! versions may meet.
 
 use crate::base::history::log::{HistoryNews, HistoryOffer};
-use cluster::config::{Attempt, Level};
+use cluster::config::{Attempt, Level, RegionSet};
 use cluster::shell::meter;
 use cluster::{DiskId, FsId, MirrorId, NodeId, Revision, VecSet};
 use reports::answer::{TaskAction, TaskReport};
@@ -113,6 +113,7 @@ replies! {
     LoadReply((): ()) => Load,
     Heard(about: Marks) => HearOfLosses(about),
     PromiseReply(about: sld::Promise) => Promise(about),
+    RegionPromiseReply(about: sld::RegionPromise) => RegionPromise(about),
     GrantsReply(about: cluster::Epoch) => GrantsAfter(about),
     UsedReply(about: UsedAfter) => UsedAfter(about),
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
@@ -180,6 +181,9 @@ pub(crate) enum Question {
     /// List this node's mounts of a file system. If there is none, begin none in this revision. It
     /// needs [`Level::GUARDS`].
     Unmounted((FsId, Revision)),
+    /// Give this promise, so that empty regions can go back to the pool. It needs
+    /// [`Level::GUARDS`].
+    RegionPromise(sld::RegionPromise),
 }
 
 /// The directories on which a node has a file system mounted; `None` if it cannot tell now.
@@ -349,6 +353,12 @@ pub(crate) struct LoadReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseReply {
     pub idle: Option<VecSet<MirrorId>>,
+}
+
+/// The regions in which a node has no unfinished work; `None` if it gives no promise.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RegionPromiseReply {
+    pub idle: Option<RegionSet>,
 }
 
 /// The locks that a node has got or called free after an epoch.

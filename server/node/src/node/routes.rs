@@ -91,6 +91,7 @@ impl Node {
             Question::PauseScrub(is_paused) => self.redundancy.answer_scrub_pause(is_paused).seal(),
             Question::Gc(action) => self.space.answer_gc(action).seal(),
             Question::Promise(promise) => self.space.answer_promise(&promise).seal(),
+            Question::RegionPromise(promise) => self.space.answer_region_promise(&promise).seal(),
 
             // Other handlers answer these, because they take time. They come here only if no such
             // handler can run now, and get an empty reply.

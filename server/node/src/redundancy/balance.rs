@@ -27,7 +27,7 @@ fn used_bytes(config: &Config, disk: DiskId) -> u64 {
     let mut bytes = 0;
     for mirror in config.mirrors.values() {
         if mirror.members.iter().any(|copy| copy.disk == disk) {
-            bytes += u64::from(mirror.blocks) * BLOCK_SIZE as u64;
+            bytes += mirror.backed_blocks() * BLOCK_SIZE as u64;
         }
     }
     bytes

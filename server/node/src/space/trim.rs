@@ -1,11 +1,13 @@
-//! Gives empty mirrors back to the pool: regularly, for `fs trim`, and for a lower limit.
+//! Gives empty space back to the pool: regularly, for `fs trim`, and for a lower limit.
 //!
 //! Invariant: a trim does without an absent node or disk only for `fs trim`, or if that member is
-//! overdue and the healing lacks space. The node may have unwritten changes in an empty mirror, and
-//! a revert may want the mirror back.
+//! overdue and the healing lacks space. The node may have unwritten changes in empty space, and a
+//! revert may want that space back.
 //!
-//! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps
-//! (`cluster`).
+//! Excludes: the proof that space is empty (`sld`), and how much a file system keeps (`cluster`).
+
+mod pace;
+mod regions;
 
 use crate::base::find_fs;
 use crate::base::questions::PromiseReply;
@@ -14,15 +16,16 @@ use cluster::config::{Absentees, Config, Level};
 use cluster::ids::REGION_BLOCKS;
 use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId, VecMap, VecSet};
 use failure::{Context, Outcome, bail};
+use pace::TrimPace;
 use reports::events::Kind;
 use reports::size::human;
-use sld::{Promise, ReleaseError};
+use sld::{Promise, ReleaseError, Vacancy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between two searches. Only mirrors that both find empty go back, because programs
-/// often refill them at once.
+/// The interval between two searches. Only space that both find empty goes back, because programs
+/// often fill it again at once.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a command starts again after another change has ended the revision.
 const TRIES: u32 = 5;
@@ -50,20 +53,45 @@ fn describe_costs(config: &Config, excused: &Absentees) -> String {
     text
 }
 
+/// The number of blocks that a trim would give back, if the maps have the space.
+fn foreseen_gain(config: &Config, fs: FsId, vacancy: Vacancy, excused: &Absentees) -> u64 {
+    let Vacancy {
+        mirrors,
+        mut regions,
+    } = vacancy;
+    regions.retain(|mirror, _| !mirrors.contains(&mirror));
+
+    let blocks = config.blocks_in(&mirrors) + config.trimmable_of(fs, &regions, excused).blocks();
+    blocks.min(config.size_of(fs).saturating_sub(config.reserve_of(fs)))
+}
+
 impl SpaceTopic {
     async fn collect_promises(&self, promise: Promise) -> VecMap<NodeId, Mirrors> {
+        let answers = self.base.ask_all::<PromiseReply>(promise).await;
+        self.by_node(answers, |reply| reply.idle)
+    }
+
+    /// The promise of each node that has given one.
+    fn by_node<R, T>(
+        &self,
+        answers: impl IntoIterator<Item = (String, Option<R>)>,
+        promise_in: impl Fn(R) -> Option<T>,
+    ) -> VecMap<NodeId, T> {
+        let mut answers = BTreeMap::from_iter(answers);
         let config = self.base.config();
-        let mut answers: BTreeMap<String, _> = self
-            .base
-            .ask_all::<PromiseReply>(promise)
-            .await
-            .into_iter()
-            .collect();
-        config
-            .nodes
-            .iter()
-            .filter_map(|(id, node)| Some((*id, answers.remove(&node.name)??.idle?)))
+        let nodes = config.nodes.iter();
+        nodes
+            .filter_map(|(id, node)| Some((*id, promise_in(answers.remove(&node.name)??)?)))
             .collect()
+    }
+
+    fn announce_trim(&self, fs: FsId, blocks: u64) {
+        if blocks > 0 {
+            let config = self.base.config();
+            let name = name_of(&config, fs);
+            let text = format!("file system {name} gave {} back to the pool", shown(blocks));
+            self.base.events().add(Kind::Task, false, text);
+        }
     }
 
     /// Releases those of the mirrors that are empty. Returns the number of their blocks.
@@ -84,15 +112,7 @@ impl SpaceTopic {
                 })
                 .await?,
         );
-        if blocks > 0 {
-            let text = format!(
-                "file system {} gave {} back to the pool",
-                name_of(&before, fs),
-                shown(blocks)
-            );
-            self.base.events().add(Kind::Task, false, text);
-        }
-
+        self.announce_trim(fs, blocks);
         Ok(blocks)
     }
 
@@ -108,7 +128,8 @@ impl SpaceTopic {
     /// Trims the pooled file systems until the node stops. Of the nodes that are up, the one with
     /// the lowest id does this for the cluster.
     pub(crate) async fn trim_regularly(self: Arc<Self>) {
-        let mut earlier = Mirrors::new();
+        let mut earlier = VecMap::<FsId, Vacancy>::new();
+        let mut paces = VecMap::<FsId, TrimPace>::new();
         loop {
             tokio::time::sleep(SEARCH_INTERVAL).await;
             let config = self.base.config();
@@ -121,28 +142,41 @@ impl SpaceTopic {
                 continue;
             }
 
+            paces.retain(|fs, _| config.filesystems.contains_key(fs));
             for &fs in config.filesystems.keys() {
-                let excused = config.excusable_for_trim(fs, &excused);
-                if self.damage.keeps_remains(fs)
-                    || config.releasable_without(fs, &excused).is_empty()
-                {
+                let excusable = config.excusable_for_trim(fs, &excused);
+                if self.damage.keeps_remains(fs) || !config.may_shrink(fs, &excusable) {
                     continue;
                 }
-                let Ok(empty) = self.base.sld().disk(fs).empty_mirrors(&excused).await else {
+                let Ok(vacancy) = self.base.sld().disk(fs).vacancy(&excusable).await else {
                     continue;
                 };
-                let mirrors = self.base.config().dispensable(fs, &empty & &before);
-                earlier.extend(empty);
-                if !mirrors.is_empty()
-                    && let Err(error) = self.release(fs, &mirrors, &excused).await
-                {
-                    tracing::info!("the trim of {} must wait: {error}", name_of(&config, fs));
+
+                if let Some(before) = before.get(&fs) {
+                    let mirrors = &vacancy.mirrors & &before.mirrors;
+                    self.release_dispensable(fs, mirrors, &excusable).await;
+
+                    let regions = &vacancy.regions & &before.regions;
+                    let pace = paces.entry(fs).or_default();
+                    self.trim_dispensable_regions(fs, &regions, &excused, pace)
+                        .await;
                 }
+                earlier.insert(fs, vacancy);
             }
         }
     }
 
-    /// Releases all empty mirrors of a pooled file system. Returns the number of their blocks.
+    async fn release_dispensable(&self, fs: FsId, empty: Mirrors, excused: &Absentees) {
+        let config = self.base.config();
+        let mirrors = config.dispensable(fs, empty);
+        if !mirrors.is_empty()
+            && let Err(error) = self.release(fs, &mirrors, excused).await
+        {
+            tracing::info!("the trim of {} must wait: {error}", name_of(&config, fs));
+        }
+    }
+
+    /// Gives all empty space of a pooled file system back. Returns the number of its blocks.
     async fn trim(&self, fs: FsId, excused: &Absentees, dry_run: bool) -> Outcome<u64> {
         self.base.until_member().await?;
         let config = self.base.config();
@@ -156,23 +190,25 @@ impl SpaceTopic {
         }
 
         self.finish_removals().await;
+        let disk = self.base.sld().disk(fs);
         let mut tries = 1;
-        loop {
-            let empty = self
-                .base
-                .sld()
-                .disk(fs)
-                .empty_mirrors(excused)
-                .await
-                .context(|| what.clone())?;
+        let given = loop {
+            let vacancy = disk.vacancy(excused).await.context(|| what.clone())?;
             if dry_run {
-                return Ok(self.base.config().blocks_in(&empty));
+                return Ok(foreseen_gain(&self.base.config(), fs, vacancy, excused));
             }
-            match self.release(fs, &empty, excused).await {
-                Ok(blocks) => return Ok(blocks),
+            match self.release(fs, &vacancy.mirrors, excused).await {
+                Ok(of_mirrors) => {
+                    let trimmed = self.trim_all_regions(fs, vacancy.regions, excused).await;
+                    break trimmed.map(|of_regions| of_mirrors + of_regions);
+                }
                 Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
-                Err(error) => bail!("{what}: {error}; see 'pulsar status', and try again"),
+                Err(error) => break Err(error),
             }
+        };
+        match given {
+            Ok(blocks) => Ok(blocks),
+            Err(error) => bail!("{what}: {error}; see 'pulsar status', and try again"),
         }
     }
 
@@ -185,7 +221,7 @@ impl SpaceTopic {
         self.mounts.write_back().await;
     }
 
-    /// Gives the empty mirrors of a pooled file system back to the pool.
+    /// Gives the empty space of a pooled file system back to the pool.
     pub async fn fs_trim(&self, name: &str, dry_run: bool) -> Outcome<String> {
         self.base.until_member().await?;
         let fs = find_fs(&self.base.config(), name)?;
@@ -214,8 +250,8 @@ impl SpaceTopic {
                 shown(reserve)
             ),
             0 => format!(
-                "file system {name} keeps its {size}: each of its mirrors is in use, or has a \
-                 copy to update"
+                "file system {name} keeps its {size}: each part of it is in use, or has a copy to \
+                 update"
             ),
             _ if dry_run => {
                 format!(
@@ -262,7 +298,7 @@ impl SpaceTopic {
         if kept > limit {
             let kept = shown(kept);
             bail!(
-                "{name} cannot shrink below {kept}, because files use each of its mirrors; choose \
+                "{name} cannot shrink below {kept}, because files use each part of it; choose \
                  at least that, or remove files"
             );
         }

@@ -52,7 +52,8 @@ pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
     let mut used: VecMap<DiskId, u64> = VecMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
-            *used.entry(member.disk).or_default() += u64::from(mirror.blocks) * BLOCK;
+            *used.entry(member.disk).or_default() +=
+                member.map.backed_blocks(mirror.blocks) * BLOCK;
         }
     }
 
@@ -113,7 +114,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
             .filesystems
             .get(&m.fs)
             .map_or_else(|| m.fs.to_string(), |f| f.name.clone()),
-        size_bytes: u64::from(m.blocks) * BLOCK,
+        size_bytes: m.backed_blocks() * BLOCK,
         for_structures: config.purpose_of(*id) == Purpose::Structures,
         copies: m.members.iter().map(|member| copy(*id, member)).collect(),
     };
@@ -125,7 +126,7 @@ pub(super) fn filesystems(config: &Config, facts: &Facts) -> Vec<FsStatus> {
         f.mirrors
             .iter()
             .filter_map(|m| config.mirrors.get(m))
-            .map(|m| u64::from(m.blocks) * BLOCK)
+            .map(|m| m.backed_blocks() * BLOCK)
             .sum()
     };
     let one = |(id, f): (&cluster::FsId, &cluster::config::FsInfo)| FsStatus {

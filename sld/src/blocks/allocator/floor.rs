@@ -44,8 +44,12 @@ impl Floor {
     }
 }
 
-/// The number of blocks of a region, in a mirror of this size.
+/// The number of blocks of a region, in a mirror with this many. A thin mirror has whole regions,
+/// whose numbers may exceed their count.
 pub(super) fn blocks_in(mirror_blocks: u64, region: u32) -> u32 {
+    if mirror_blocks.is_multiple_of(REGION_BLOCKS.into()) {
+        return REGION_BLOCKS;
+    }
     let before = u64::from(region) * u64::from(REGION_BLOCKS);
     mirror_blocks
         .saturating_sub(before)

@@ -171,6 +171,11 @@ impl FakeStore {
         }
     }
 
+    /// Makes a block one that was never written.
+    pub(crate) fn clear(&self, block: BlockNo) {
+        self.0.lock().blocks.remove(&block);
+    }
+
     pub(crate) fn peek(&self, block: BlockNo) -> Option<(Bytes, Tag)> {
         self.0
             .lock()
@@ -464,6 +469,16 @@ impl Mirrors for FakeMirrors {
         let mut rest = s.blocks.range(first..end);
         let used = rest.find(|(_, block)| block.tag.kind != mirror::Kind::Free);
         Box::pin(std::future::ready(used.map_or(end, |(block, _)| *block)))
+    }
+
+    fn empty_regions(&self, mirror: MirrorId) -> BoxFuture<'_, Option<mirror::EmptyRegions>> {
+        Box::pin(async move {
+            let offers = self.space(mirror).await.ok()?.offers.into_iter();
+            let empty = offers.filter(|(_, free)| *free == REGION_BLOCKS);
+            let likely: cluster::config::Regions = empty.map(|(at, _)| at..at + 1).collect();
+            let proven = likely.clone();
+            Some(mirror::EmptyRegions { likely, proven })
+        })
     }
 
     fn region_free(

@@ -33,7 +33,7 @@ fn pieces_agree_with_single_addresses() {
         assert_eq!(index, addr.and(Some(range.start)));
     }
     assert_eq!(map.end_on_disk(7 * REGION_BLOCKS), 11 * REGION);
-    assert!(!map.backs_exactly(4 * REGION_BLOCKS));
+    assert_eq!(map.backed(7 * REGION_BLOCKS), vec![(0, 3), (5, 6)].into());
 }
 
 #[test]

@@ -8,10 +8,14 @@
 //! a forgotten time.
 
 use super::{FIRST_EPOCH, HeldCopy};
-use crate::config::{Config, UsedNumbers};
+use crate::config::{Config, Member, UsedNumbers};
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
+
+/// A changed map counts as this many further mirrors, which every release takes for a growth. It
+/// exceeds the real growth between a recovery's comparison and its command.
+const GROWTH_MARGIN: u32 = 4096;
 
 /// The state of the cluster at the end of a forgotten time, as one disk knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +53,31 @@ impl Config {
                 current.insert(mirror, then);
             }
         }
+
+        let mut used = UsedNumbers::of(carried);
+        if self.has_other_maps_than(carried) {
+            used.next_mirror = used.next_mirror.max(self.next.mirror + GROWTH_MARGIN);
+        }
         Some(ForgottenTime {
             node,
             recovered,
-            used: UsedNumbers::of(carried),
+            used,
             current,
+        })
+    }
+
+    /// Whether a trim or a refill tells the mirrors of two lineages apart. Files may then point
+    /// into regions that only the forgotten time had, just as after its growth by new mirrors.
+    fn has_other_maps_than(&self, other: &Config) -> bool {
+        let has_moved = |ours: &Member, theirs: &Member| {
+            let is_same_copy = ours.disk == theirs.disk && ours.map.id() == theirs.map.id();
+            is_same_copy && ours.map != theirs.map
+        };
+        self.mirrors.iter().any(|(id, ours)| {
+            other.mirrors.get(id).is_some_and(|theirs| {
+                let differs = |copy| theirs.members.iter().any(|then| has_moved(copy, then));
+                ours.backed() != theirs.backed() || ours.members.iter().any(differs)
+            })
         })
     }
 

@@ -152,5 +152,5 @@ fn existing_runs_keep_space_for_their_waste() {
     assert!(lose(&mut config, NodeId(1)));
     let healed = mended(&config);
     assert!(is_scattered(&healed));
-    assert!(healed.spare_runs() + 64 <= config.spare_runs());
+    assert!(healed.map_space().spare_runs() + 64 <= config.map_space().spare_runs());
 }

@@ -134,9 +134,9 @@ impl DamageTopic {
         let mut total_blocks = 0;
         let config = self.base.config();
         for (mirror, info) in config.mirrors.iter().filter(|(_, info)| info.fs == id) {
-            total_blocks += u64::from(info.blocks);
+            total_blocks += info.backed_blocks();
             if !away.contains(mirror) {
-                reachable_blocks += u64::from(info.blocks);
+                reachable_blocks += info.backed_blocks();
             }
         }
         Ok(hurt.incomplete(reachable_blocks, total_blocks))
