@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 38] = [
+const FIXED: [(&str, u64, [u64; 3]); 40] = [
     ("", 1, [4, 4, 60]),
     // This seed has rotating disks.
     ("--steps 40", 6, [0, 1, 1]),
@@ -55,6 +55,8 @@ const FIXED: [(&str, u64, [u64; 3]); 38] = [
     ("--mode queues --steps 2", 1, [1, 6, 100]),
     ("--mode deaths --steps 3", 1, [1, 5, 100]),
     ("--mode healing --steps 10 --nodes 5", 1, [0, 1, 100]),
+    ("--mode trims --steps 6", 1, [1, 3, 200]),
+    ("--mode trims --steps 6 --nodes 5", 1001, [0, 0, 40]),
     ("--mode system-disks --steps 3", 1, [1, 4, 100]),
     ("--mode system-disks --steps 3 --nodes 5", 1001, [0, 0, 20]),
     ("--mode linear", 1, [2, 2, 30]),

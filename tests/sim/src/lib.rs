@@ -61,6 +61,7 @@ mod taps;
 mod tenancies;
 mod terms;
 mod trim;
+mod trims;
 #[cfg(test)]
 mod trips;
 pub mod troupes;
@@ -142,6 +143,9 @@ pub enum Mode {
     /// Restored nodes meet absent ones and cold starts. No read may return the past. The seed also
     /// chooses the nodes and the number of steps.
     ColdStarts,
+    /// Regions go back to the pool and return, while the power fails and nodes are away. Each
+    /// synced file must survive.
+    Trims,
 }
 
 /// A bug that is planted on purpose.
@@ -260,6 +264,10 @@ pub enum Planted {
     UnmarkedRecords,
     /// The fingerprint of a region covers the addresses up to those of the next region.
     FingerprintsAcrossBorders,
+    /// A node keeps its lease of a region that has gone back to the pool.
+    TrimmedLeases,
+    /// A node that returns does not notice that regions have gone back to the pool.
+    UnseenTrims,
 }
 
 impl Planted {
@@ -328,6 +336,7 @@ impl Planted {
             Planted::HastyRemovals => Mode::Successors,
             Planted::HastyTruncations => Mode::RandomPrograms,
             Planted::BlankDamage => Mode::Sectors,
+            Planted::TrimmedLeases | Planted::UnseenTrims => Mode::Trims,
             _ => mode,
         };
 
@@ -341,7 +350,7 @@ impl Planted {
             Mode::Rollbacks | Mode::Queues => 2,
             Mode::Deaths | Mode::SystemDisks => 3,
             Mode::RandomPrograms => 16,
-            Mode::Healing => 8,
+            Mode::Healing | Mode::Trims => 8,
             Mode::Reverts | Mode::Sectors | Mode::ColdStarts => 1,
             Mode::Concurrent
             | Mode::Linear
@@ -363,7 +372,10 @@ impl Planted {
             seed
         };
         let pooled = self == Planted::FalsePromises
-            || matches!(mode, Mode::Services | Mode::Troupes | Mode::Healing);
+            || matches!(
+                mode,
+                Mode::Services | Mode::Troupes | Mode::Healing | Mode::Trims
+            );
         Plan {
             seed,
             nodes,
@@ -463,6 +475,12 @@ fn has_large_mirrors(plan: &Plan) -> bool {
     suits && scatters_copies(plan) && plan.seed % 16 < 8
 }
 
+/// One run in five of the mode `rollbacks` also trims and refills between its images.
+fn has_trims(plan: &Plan) -> bool {
+    let suits = plan.mode == Mode::Rollbacks && plan.pooled && plan.planted.is_none();
+    plan.mode == Mode::Trims || suits && plan.seed % 5 == 2
+}
+
 /// Runs a plan.
 ///
 /// # Errors
@@ -502,6 +520,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::Reverts
                 | Mode::Healing
                 | Mode::ColdStarts
+                | Mode::Trims
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::FLOOR;
@@ -524,20 +543,14 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.healing_wait_s = healing::wait_s(plan.seed);
         }
 
-        if plan.mode == Mode::Lasting {
-            lasting::shape(&mut options);
-        }
-        if plan.mode == Mode::Healing {
-            healing::outages::shape(&mut options);
-        }
-        if plan.mode == Mode::Queues {
-            queues::shape(&mut options);
-        }
-        if plan.mode == Mode::Reverts {
-            reverts::shape(&mut options);
-        }
-        if plan.mode == Mode::ColdStarts {
-            cold_starts::shape(&mut options);
+        match plan.mode {
+            Mode::Lasting => lasting::shape(&mut options),
+            Mode::Healing => healing::outages::shape(&mut options),
+            Mode::Queues => queues::shape(&mut options),
+            Mode::Reverts => reverts::shape(&mut options),
+            Mode::ColdStarts => cold_starts::shape(&mut options),
+            _ if has_trims(plan) => trims::shape(&mut options),
+            _ => {}
         }
 
         let mut world = World::new(&options).await?;
@@ -549,6 +562,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         let result = drive(&mut world, plan).await;
         // A copy that the healing has given up explains whatever has failed later.
         let violation = world.taps.lock().healing.violation.clone();
+        let violation = violation.or_else(|| world.taps.lock().trims.violation.clone());
         let result = violation.map_or(result, Err);
         let result = result.and_then(|()| world.check_alarms());
         let trace = world.net.trace();
@@ -612,7 +626,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
         Mode::Reverts => reverts::run(world, plan.steps, faults).await?,
-        Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults).await,
+        Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults, has_trims(plan)).await,
         Mode::ColdStarts => return cold_starts::run(world, plan.seed, faults).await,
         Mode::Successors => successors::run(world, plan.steps, faults).await?,
         Mode::RandomPrograms => random_programs::run(world, plan.steps, faults).await?,
@@ -621,6 +635,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::SystemDisks => system_disks::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Sectors => unreachable!("each cell makes a cluster of its own"),
         Mode::Healing => healing::outages::run(world, plan.steps).await?,
+        Mode::Trims => trims::run(world, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

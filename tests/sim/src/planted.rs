@@ -160,6 +160,8 @@ fn bug_of_disk(bug: Planted) -> Option<sld::planted::Bug> {
         Planted::OutdatedFetches => Some(sld::planted::Bug::KeepsFetches),
         Planted::HastyRemovals => Some(sld::planted::Bug::IgnoresSuccessors),
         Planted::IgnoredEvictions => Some(sld::planted::Bug::IgnoresEvictions),
+        Planted::TrimmedLeases => Some(sld::planted::Bug::KeepsTrimmedLeases),
+        Planted::UnseenTrims => Some(sld::planted::Bug::IgnoresTrims),
         Planted::AbandonedChanges => Some(sld::planted::Bug::KeepsAbandonedChanges),
         _ => None,
     }

@@ -8,6 +8,7 @@
 
 use super::jobs::Shell;
 use super::snapshots::within;
+use super::trims;
 use super::world::{FS_NAME, Image, World};
 use cluster::config::MemberState;
 use fs::FileSystem;
@@ -47,6 +48,8 @@ struct Round<'a> {
     images: Vec<Vec<Backup>>,
     /// For each node, the phases in which it has written.
     active: Vec<Vec<usize>>,
+    /// The files that trims work beside, if the run has any.
+    spread: Option<trims::Files>,
 }
 
 /// What a round may cost.
@@ -63,7 +66,12 @@ struct Promise {
 ///
 /// # Errors
 /// If a write vanishes silently, if `status` reports a needless loss, or if damage stays.
-pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
+pub(super) async fn run(
+    world: &mut World,
+    steps: usize,
+    faults: bool,
+    has_trims: bool,
+) -> Result<(), String> {
     if !faults || world.len() < 3 {
         return Err("the mode 'rollbacks' needs faults and at least three nodes".into());
     }
@@ -76,6 +84,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             written: Vec::new(),
             images: Vec::from_iter((0..world.len()).map(|_| Vec::new())),
             active: vec![Vec::new(); world.len()],
+            spread: has_trims.then(trims::Files::default),
             world,
         };
         if let Err(what) = round.all().await {
@@ -192,6 +201,11 @@ impl Round<'_> {
             self.pause(15_000).await;
         }
 
+        // The images then differ in their maps.
+        if let Some(files) = &mut self.spread {
+            trims::disturb(self.world, files).await?;
+        }
+
         let node = self.any_node();
         if let Some(down) = self.world.down().first() {
             if self.world.rng.percent(60) {
@@ -239,6 +253,10 @@ impl Round<'_> {
         while !down.is_empty() {
             let node = down.swap_remove(self.world.rng.below(down.len() as u64) as usize);
             self.pause(if is_staggered { LATE_MS } else { 100 }).await;
+            // The last node may have the better copies of what looks empty.
+            if is_staggered && down.is_empty() && self.spread.is_some() {
+                trims::try_beside_absent(self.world).await;
+            }
             self.world.start(node).await?;
         }
 

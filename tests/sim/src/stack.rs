@@ -166,6 +166,7 @@ impl Stack {
                 is_alive.clone(),
             ));
         }
+        node.spawn(super::trims::watch::run(node.clone(), watched.1.clone()));
         if let Some(wait_s) = healing_wait_s {
             let (cluster, taps) = watched;
             node.spawn(healing::administer(cluster.clone(), wait_s));

@@ -41,6 +41,8 @@ pub(super) struct Taps {
     pub shared_file: Option<fs::Ino>,
     /// The stand-ins that the nodes have seen.
     pub healing: super::healing::HealingRecord,
+    /// The changes of maps that the nodes have seen.
+    pub trims: super::trims::watch::TrimRecord,
 }
 
 impl Taps {
@@ -58,6 +60,7 @@ impl Taps {
     /// Adds the results of the returns to a run's counts.
     pub(super) fn count(&self, coverage: &mut BTreeMap<&'static str, u64>) {
         self.healing.count(coverage);
+        self.trims.count(coverage);
         *coverage.entry("large group of a shared file").or_default() += self.early_groups;
         for (_, report) in &self.returns {
             for (what, count) in [

@@ -1,0 +1,349 @@
+//! Spreads files over many regions, removes most of them, and trims. Meanwhile the power fails, and
+//! nodes stay away or return to an image. The other modes have mirrors of at most two regions.
+//!
+//! The rules, beside those of `watch`:
+//! - Each synced file survives, and each call ends.
+//! - A node that returns has saved its unwritten file, or reports the loss.
+//! - A trim in a quiet cluster leaves hardly a region that is empty.
+
+pub(crate) mod watch;
+
+use crate::snapshots::within;
+use crate::stack::disk_of;
+use crate::world::{FS_NAME, World, WorldOptions};
+use cluster::config::Absentees;
+use fs::ops::data::{Allocate, At, Payload};
+use fs::{Caller, FileSystem, Ino, NewNode};
+use mirror::REGION_BLOCKS;
+use sld::{Disk, Extent, PulsarDisk, Use};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// A disk of this size gets mirrors of four regions.
+const DISK_BLOCKS: u64 = 68 * REGION_BLOCKS as u64;
+/// A file of this size gets a region apart from the small files.
+const LARGE_BYTES: u64 = 1 << 20;
+const WRITTEN_BYTES: usize = 20_000;
+/// The most files that one node spreads at a time.
+const SPREAD_MAX: u64 = 8;
+/// After this time `fs trim` does without a node that is down.
+const ABSENCE: Duration = Duration::from_secs(70);
+
+/// Gives the run large mirrors, in a pool that it cannot fill.
+pub(crate) fn shape(options: &mut WorldOptions) {
+    options.pooled = true;
+    options.regions = None;
+    options.disk_blocks = DISK_BLOCKS;
+}
+
+/// A file whose contents follow from its number.
+#[derive(Clone, Copy)]
+struct File {
+    number: u64,
+    ino: Ino,
+}
+
+fn contents(number: u64) -> Vec<u8> {
+    number.to_le_bytes().repeat(WRITTEN_BYTES / 8)
+}
+
+/// Writes a large file, without a sync.
+async fn write(fs: &FileSystem, number: u64) -> fs::Result<File> {
+    let name = format!("spread-{number}");
+    let caller = Caller::default();
+    let made = fs.make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644);
+    let ino = made.await?.ino;
+
+    fs.allocate(ino, Allocate::Reserve, 0, LARGE_BYTES, true)
+        .await?;
+    let bytes = contents(number);
+    fs.write(ino, At::End, Payload::new(0, &bytes), false)
+        .await?;
+    Ok(File { number, ino })
+}
+
+async fn save(fs: Arc<FileSystem>, number: u64) -> fs::Result<File> {
+    let file = write(&fs, number).await?;
+    fs.sync().await.map(|()| file)
+}
+
+/// The synced files that a run has spread.
+#[derive(Default)]
+pub(crate) struct Files {
+    synced: Vec<File>,
+}
+
+fn any_running(world: &mut World) -> Result<usize, String> {
+    let up = world.up();
+    Ok(*world.rng.pick(&up).ok_or("no node is up")?)
+}
+
+fn mount_of(world: &World, node: usize) -> Result<Arc<FileSystem>, String> {
+    Ok(world.fs(node).ok_or("a node has no mount")?)
+}
+
+/// Allocates the rest of a region.
+async fn hold_region(disk: &PulsarDisk) -> Result<Extent, String> {
+    let rest = within("an allocation", disk.alloc(Use::Data, None, REGION_BLOCKS)).await?;
+    rest.map_err(|e| format!("an allocation fails: {e}"))
+}
+
+impl Files {
+    /// Gives each of some new files a region of its own. The node holds the rest of each region
+    /// meanwhile, which costs far less than filling it.
+    async fn spread(&mut self, world: &mut World, node: usize) -> Result<(), String> {
+        let fs = mount_of(world, node)?;
+        let running = world.node(node).ok_or("a node is down")?;
+        let disk = disk_of(&running).ok_or("no file system")?;
+        let mut held = Vec::new();
+        for _ in 0..=world.rng.below(SPREAD_MAX) {
+            let saved = within("a save", save(fs.clone(), world.rng.next_u64())).await?;
+            self.synced
+                .push(saved.map_err(|e| format!("a save fails: {e}"))?);
+            held.push(hold_region(&disk).await?);
+        }
+
+        for blocks in held {
+            disk.unalloc(blocks);
+        }
+        Ok(())
+    }
+
+    /// Removes two thirds of the files.
+    async fn prune(&mut self, world: &mut World, node: usize) -> Result<(), String> {
+        let fs = mount_of(world, node)?;
+        let going = Vec::from_iter(self.synced.extract_if(.., |_| world.rng.percent(66)));
+        let removal = async {
+            for file in going {
+                let name = format!("spread-{}", file.number);
+                fs.unlink(&Caller::default(), fs.root(), name.as_bytes())
+                    .await?;
+            }
+            fs.free_removed().await;
+            fs.sync().await
+        };
+        let removed = within("a removal", removal).await?;
+        removed.map_err(|e| format!("a removal fails: {e}"))
+    }
+
+    async fn verify(&self, world: &World, node: usize) -> Result<(), String> {
+        let fs = mount_of(world, node)?;
+        for File { number, ino } in &self.synced {
+            let found = within("a read", fs.read(*ino, 0, WRITTEN_BYTES as u32)).await?;
+            let found = found.map_err(|e| format!("file {number}: {e}"))?;
+            if found.contiguous()[..] != contents(*number)[..] {
+                return Err(format!("the synced file {number} has changed"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs `fs trim`. It may fail, because another change can interrupt it.
+async fn trim(world: &World, node: usize) -> Result<bool, String> {
+    let node = world.node(node).ok_or("a node is down")?;
+    let trimmed = within("a trim", node.space.fs_trim(FS_NAME, false)).await?;
+    Ok(trimmed.is_ok())
+}
+
+async fn start_all(world: &mut World) -> Result<(), String> {
+    world.heal();
+    for node in world.down() {
+        world.start(node).await?;
+    }
+    world.returned().await?;
+    world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
+
+    // A node that was declared dead reports its losses once.
+    for node in world.up() {
+        let _ = within("a sync", mount_of(world, node)?.sync()).await?;
+    }
+    Ok(())
+}
+
+/// Spreads, prunes and trims on random nodes.
+async fn churn(world: &mut World, files: &mut Files, nodes: &[usize]) -> Result<bool, String> {
+    let [writer, remover, trimmer] =
+        [(); 3].map(|()| nodes[world.rng.below(nodes.len() as u64) as usize]);
+    files.spread(world, writer).await?;
+    files.prune(world, remover).await?;
+    trim(world, trimmer).await
+}
+
+/// Changes the maps in a run of another mode, even beside a node that is down.
+pub(crate) async fn disturb(world: &mut World, files: &mut Files) -> Result<(), String> {
+    if !world.down().is_empty() {
+        sleep(ABSENCE).await;
+    }
+    let nodes = world.up();
+    churn(world, files, &nodes).await.map(drop)
+}
+
+/// Tries a trim without the nodes that are down. The others may have no majority, or no copies.
+pub(crate) async fn try_beside_absent(world: &World) {
+    sleep(ABSENCE).await;
+    if let Some(node) = world.up().first() {
+        let _ = tokio::time::timeout(ABSENCE, trim(world, *node)).await;
+    }
+}
+
+async fn trim_quietly(world: &mut World, files: &mut Files) -> Result<(), String> {
+    let nodes = world.up();
+    let was_at_rest = world.config().is_some_and(|config| config.is_at_rest());
+    let has_trimmed = churn(world, files, &nodes).await?;
+
+    let node = world.node(0).ok_or("n1 is down")?;
+    let disk = disk_of(&node).ok_or("no file system")?;
+    let nobody = Absentees::default();
+    let vacancy = disk.vacancy(&nobody).await.map_err(|e| e.to_string())?;
+    let config = node.config();
+    let left = config.affordable(&config.trimmable_of(world.fs, &vacancy.regions, &nobody));
+
+    // Each node may be freeing a file in the background, and the balancing may have moved a mirror.
+    let tolerated = 2 * nodes.len() as u64 * u64::from(REGION_BLOCKS);
+    if has_trimmed && was_at_rest && config.is_at_rest() && left.blocks() > tolerated {
+        return Err(format!("a trim has left {left:?}"));
+    }
+    Ok(())
+}
+
+/// Cuts the power of one node or of all, while one trims and all write.
+async fn fail_in_trim(world: &mut World, files: &mut Files) -> Result<(), String> {
+    let node = any_running(world)?;
+    files.spread(world, node).await?;
+    files.prune(world, node).await?;
+
+    let trimmer = any_running(world)?;
+    let trimmer = world.node(trimmer).ok_or("a node is down")?;
+    let trim = tokio::spawn(async move { trimmer.space.fs_trim(FS_NAME, false).await.is_ok() });
+    let mut saves = Vec::new();
+    for node in world.up() {
+        sleep(Duration::from_millis(world.rng.below(30))).await;
+        let save = save(mount_of(world, node)?, world.rng.next_u64());
+        saves.push(tokio::spawn(save));
+    }
+
+    let longest_ms = [20, 200, 1000][world.rng.below(3) as usize];
+    sleep(Duration::from_millis(world.rng.below(longest_ms))).await;
+    for save in saves {
+        if !save.is_finished() {
+            save.abort();
+        } else if let Ok(Ok(file)) = save.await {
+            files.synced.push(file);
+        }
+    }
+
+    world.cover("power lost in a trim");
+    if world.rng.percent(50) {
+        world.blackout();
+    } else {
+        let victim = any_running(world)?;
+        world.power_off(victim);
+    }
+    trim.abort();
+    start_all(world).await
+}
+
+/// Trims and grows beside a node that is down, or that is cut off with an unwritten file.
+async fn trim_beside_absent(world: &mut World, files: &mut Files) -> Result<(), String> {
+    let absent = any_running(world)?;
+    files.spread(world, absent).await?;
+    if !world.is_spare(absent, None) {
+        return Ok(());
+    }
+
+    let mut unwritten = None;
+    if world.rng.percent(70) {
+        unwritten = Some(write_into_empty_region(world, absent).await?);
+        world.isolate(absent);
+    } else {
+        world.power_off(absent);
+    }
+    let returns = world.taps.lock().returns.len();
+    sleep(ABSENCE).await;
+
+    // The others leave the directory alone at first, so that only the trim costs that file.
+    let others = Vec::from_iter((0..world.len()).filter(|node| *node != absent));
+    trim(world, others[0]).await?;
+    for _ in 0..world.rng.below(2) {
+        churn(world, files, &others).await?;
+    }
+    world.cover("trim beside an absent node");
+    start_all(world).await?;
+
+    // A node that reports no loss must have saved its file.
+    let taps = world.taps.lock();
+    let mut reports = taps.returns[returns..].iter();
+    if reports.all(|(_, report)| report.dropped == 0) {
+        files.synced.extend(unwritten);
+    }
+    Ok(())
+}
+
+/// Writes a file without a sync, in a region that looks empty to the other nodes.
+async fn write_into_empty_region(world: &mut World, node: usize) -> Result<File, String> {
+    let fs = mount_of(world, node)?;
+    let running = world.node(node).ok_or("a node is down")?;
+    let disk = disk_of(&running).ok_or("no file system")?;
+    let mut held = Vec::new();
+    for _ in 0..SPREAD_MAX {
+        held.push(hold_region(&disk).await?);
+    }
+
+    let written = within("a write", write(&fs, world.rng.next_u64())).await?;
+    for blocks in held {
+        disk.unalloc(blocks);
+    }
+    written.map_err(|e| format!("a write fails: {e}"))
+}
+
+/// Returns one machine to an image from before a trim and a refill.
+async fn restore_after_refill(world: &mut World, files: &mut Files) -> Result<(), String> {
+    let nodes = world.up();
+    let restored = any_running(world)?;
+    files.spread(world, restored).await?;
+    let image = world.image(restored)?;
+
+    churn(world, files, &nodes).await?;
+    sleep(Duration::from_millis(world.rng.below(5000))).await;
+    files.spread(world, restored).await?;
+    if !world.config().is_some_and(|config| config.is_at_rest()) {
+        return Ok(());
+    }
+
+    world.cover("image from before a trim");
+    world.has_rolled_back = true;
+    world.restore(restored, image);
+    start_all(world).await
+}
+
+/// Runs this many rounds of trims.
+///
+/// # Errors
+/// If a rule is broken.
+pub(crate) async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
+    world.has_moved = true;
+    world.taps.lock().trims.reads_disks = true;
+    let mut files = Files::default();
+    for step in 0..steps {
+        let choice = if faults { world.rng.below(7) } else { 0 };
+        let round = async {
+            match choice {
+                0 | 1 => trim_quietly(world, &mut files).await?,
+                2 | 3 => fail_in_trim(world, &mut files).await?,
+                4 | 5 => trim_beside_absent(world, &mut files).await?,
+                _ => restore_after_refill(world, &mut files).await?,
+            }
+            sleep(Duration::from_millis(world.rng.below(3000))).await;
+            let reader = any_running(world)?;
+            files.verify(world, reader).await
+        };
+        if let Err(what) = round.await {
+            return Err(format!("round {step}: {what}\n{}", world.dump()));
+        }
+    }
+    Ok(())
+}
