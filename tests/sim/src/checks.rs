@@ -207,9 +207,12 @@ impl World {
                         continue;
                     };
 
-                    if let Some(at) =
-                        (0..copy.len()).find(|i| copy[*i] != known[*i] || copy[*i].is_none())
-                    {
+                    let is_excused = |at: usize| {
+                        let block = cluster::BlockNo::new(*id, from + at as u32);
+                        self.may_have_foreign_blocks && view.config.lost_blocks.may_contain(block)
+                    };
+                    let differs = |at: usize| copy[at] != known[at] || copy[at].is_none();
+                    if let Some(at) = (0..copy.len()).find(|at| differs(*at) && !is_excused(*at)) {
                         let block = from as usize + at;
                         let a = &known[at];
                         let b = &copy[at];

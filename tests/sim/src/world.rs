@@ -180,6 +180,9 @@ pub struct World {
     pub(super) has_rolled_back: bool,
     /// Whether images have overwritten all copies of the root directory. That alarm never ends.
     pub(super) has_lost_root: bool,
+    /// Whether a mirror may have reverted to an image from before a refill. The former contents of
+    /// those places then count as lost blocks, although no file has them.
+    pub(super) may_have_foreign_blocks: bool,
     /// The newest configuration when the last process ended. A node that starts first may know only
     /// an older one.
     last_known: Arc<Config>,
@@ -250,6 +253,7 @@ impl World {
             has_moved: false,
             has_rolled_back: false,
             has_lost_root: false,
+            may_have_foreign_blocks: false,
             last_known: Arc::default(),
         }
     }
