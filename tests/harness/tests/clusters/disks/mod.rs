@@ -17,3 +17,4 @@ mod scrub;
 pub(crate) mod sectors;
 mod space;
 mod structures;
+mod thin;
