@@ -475,10 +475,16 @@ fn has_large_mirrors(plan: &Plan) -> bool {
     suits && scatters_copies(plan) && plan.seed % 16 < 8
 }
 
-/// One run in five of the mode `rollbacks` also trims and refills between its images.
+/// Some runs of other modes also trim and refill. These seeds of `reverts` have a spare disk,
+/// without which no region goes back to the pool beside an absent copy.
 fn has_trims(plan: &Plan) -> bool {
-    let suits = plan.mode == Mode::Rollbacks && plan.pooled && plan.planted.is_none();
-    plan.mode == Mode::Trims || suits && plan.seed % 5 == 2
+    let suits = plan.pooled && plan.planted.is_none();
+    match plan.mode {
+        Mode::Trims => true,
+        Mode::Rollbacks => suits && plan.seed % 5 == 2,
+        Mode::Reverts => suits && plan.seed.is_multiple_of(10),
+        _ => false,
+    }
 }
 
 /// Runs a plan.
@@ -547,10 +553,12 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             Mode::Lasting => lasting::shape(&mut options),
             Mode::Healing => healing::outages::shape(&mut options),
             Mode::Queues => queues::shape(&mut options),
-            Mode::Reverts => reverts::shape(&mut options),
+            Mode::Reverts => reverts::shape(&mut options, has_trims(plan)),
             Mode::ColdStarts => cold_starts::shape(&mut options),
-            _ if has_trims(plan) => trims::shape(&mut options),
             _ => {}
+        }
+        if has_trims(plan) {
+            trims::shape(&mut options);
         }
 
         let mut world = World::new(&options).await?;
@@ -625,7 +633,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
-        Mode::Reverts => reverts::run(world, plan.steps, faults).await?,
+        Mode::Reverts => reverts::run(world, plan.steps, faults, has_trims(plan)).await?,
         Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults, has_trims(plan)).await,
         Mode::ColdStarts => return cold_starts::run(world, plan.seed, faults).await,
         Mode::Successors => successors::run(world, plan.steps, faults).await?,

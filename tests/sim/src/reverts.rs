@@ -11,6 +11,7 @@ mod client;
 
 use super::jobs::Shell;
 use super::snapshots::within;
+use super::trims;
 use super::world::{FS_NAME, World, WorldOptions};
 use client::{Account, Change, Client, Files, NAMES};
 use cluster::config::{Command, MemberState};
@@ -72,23 +73,34 @@ struct Round<'a> {
     kept: Tree,
     /// Whether only some mirrors revert. The clients' files may then have any mixture.
     is_partial: bool,
+    /// Whether regions go back to the pool while the kept copies are away, and after the revert.
+    has_trims: bool,
     clients: Vec<Running>,
     must_end: Arc<AtomicBool>,
 }
 
 /// Chooses the numbers of disks and of copies.
-pub(super) fn shape(options: &mut WorldOptions) {
+pub(super) fn shape(options: &mut WorldOptions, has_trims: bool) {
     let (disks, copies) = LAYOUTS[options.seed as usize % LAYOUTS.len()];
     options.diskless = options.nodes.saturating_sub(disks);
     options.copies = copies.min(options.nodes as u8);
     options.regions = None;
+    if has_trims {
+        // Stand-ins would fill while a trim waits for the absent node, and nothing would revert.
+        options.healing_wait_s = None;
+    }
 }
 
 /// Runs this many rounds.
 ///
 /// # Errors
 /// If a file differs from the kept lineage, or if a client pays although nothing has reverted.
-pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
+pub(super) async fn run(
+    world: &mut World,
+    steps: usize,
+    faults: bool,
+    has_trims: bool,
+) -> Result<(), String> {
     if !faults || world.len() < 3 {
         return Err("the mode 'reverts' needs faults and at least three nodes".into());
     }
@@ -101,7 +113,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             world.check_files().await?;
         }
 
-        let mut round = Round::new(world, format!("r{step}"));
+        let mut round = Round::new(world, format!("r{step}"), has_trims);
         let title = format!("round {step} ({:?})", round.rescue);
         tracing::info!("{title} begins");
         if let Err(what) = round.all().await {
@@ -121,7 +133,7 @@ fn sizes(files: &Files) -> Vec<(&String, usize)> {
 }
 
 impl<'a> Round<'a> {
-    fn new(world: &'a mut World, name: String) -> Self {
+    fn new(world: &'a mut World, name: String, has_trims: bool) -> Self {
         let mut servers = world.up();
         servers.retain(|node| world.disk(*node).is_some());
         let first = world.rng.below(servers.len() as u64) as usize;
@@ -157,6 +169,7 @@ impl<'a> Round<'a> {
             served: Tree::new(),
             kept: Tree::new(),
             is_partial: false,
+            has_trims,
             clients: Vec::new(),
             must_end: Arc::default(),
         }
@@ -182,6 +195,9 @@ impl<'a> Round<'a> {
         }
         self.acknowledge().await?;
         self.collect().await?;
+        if let Some(mut files) = self.spread("after").await? {
+            trims::disturb(self.world, &mut files).await?;
+        }
 
         self.expect(accounts).await?;
         self.judge(&self.world.up(), "before the restart").await?;
@@ -242,6 +258,15 @@ impl<'a> Round<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Spreads files over many regions, if the run has trims.
+    async fn spread(&mut self, when: &str) -> Result<Option<trims::Files>, String> {
+        if !self.has_trims {
+            return Ok(None);
+        }
+        let dir = format!("{}-spread-{when}", self.name);
+        trims::Files::spread_apart(self.world, &dir).await.map(Some)
     }
 
     fn start_clients(&mut self, nodes: &[usize]) -> Result<(), String> {
@@ -422,7 +447,11 @@ impl<'a> Round<'a> {
             self.write_tree().await?;
         }
         self.kept = self.served.clone();
+        let spread = self.spread("before").await?;
         self.set_aside(stale).await?;
+        if let Some(mut files) = spread {
+            trims::disturb(self.world, &mut files).await?;
+        }
         self.write_tree().await?;
         self.start_clients(&self.world.up())?;
 

@@ -49,10 +49,10 @@ fn contents(number: u64) -> Vec<u8> {
 }
 
 /// Writes a large file, without a sync.
-async fn write(fs: &FileSystem, number: u64) -> fs::Result<File> {
+async fn write(fs: &FileSystem, dir: Ino, number: u64) -> fs::Result<File> {
     let name = format!("spread-{number}");
     let caller = Caller::default();
-    let made = fs.make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644);
+    let made = fs.make(&caller, dir, name.as_bytes(), NewNode::File, 0o644);
     let ino = made.await?.ino;
 
     fs.allocate(ino, Allocate::Reserve, 0, LARGE_BYTES, true)
@@ -63,14 +63,16 @@ async fn write(fs: &FileSystem, number: u64) -> fs::Result<File> {
     Ok(File { number, ino })
 }
 
-async fn save(fs: Arc<FileSystem>, number: u64) -> fs::Result<File> {
-    let file = write(&fs, number).await?;
+async fn save(fs: Arc<FileSystem>, dir: Ino, number: u64) -> fs::Result<File> {
+    let file = write(&fs, dir, number).await?;
     fs.sync().await.map(|()| file)
 }
 
 /// The synced files that a run has spread.
 #[derive(Default)]
 pub(crate) struct Files {
+    /// Their directory, unless that is the root.
+    dir: Option<Ino>,
     synced: Vec<File>,
 }
 
@@ -96,9 +98,10 @@ impl Files {
         let fs = mount_of(world, node)?;
         let running = world.node(node).ok_or("a node is down")?;
         let disk = disk_of(&running).ok_or("no file system")?;
+        let dir = self.dir.unwrap_or(fs.root());
         let mut held = Vec::new();
         for _ in 0..=world.rng.below(SPREAD_MAX) {
-            let saved = within("a save", save(fs.clone(), world.rng.next_u64())).await?;
+            let saved = within("a save", save(fs.clone(), dir, world.rng.next_u64())).await?;
             self.synced
                 .push(saved.map_err(|e| format!("a save fails: {e}"))?);
             held.push(hold_region(&disk).await?);
@@ -110,15 +113,40 @@ impl Files {
         Ok(())
     }
 
+    /// Spreads files from each running node, in a new directory. The root then does not grow, so a
+    /// revert of only some mirrors cannot damage it.
+    pub(crate) async fn spread_apart(world: &mut World, name: &str) -> Result<Files, String> {
+        let node = any_running(world)?;
+        let fs = mount_of(world, node)?;
+        let caller = Caller::default();
+        let made = fs.make(
+            &caller,
+            fs.root(),
+            name.as_bytes(),
+            NewNode::Directory,
+            0o755,
+        );
+        let made = within("a mkdir", made).await?;
+        let mut files = Files {
+            dir: Some(made.map_err(|e| format!("a mkdir fails: {e}"))?.ino),
+            synced: Vec::new(),
+        };
+
+        for node in world.up() {
+            files.spread(world, node).await?;
+        }
+        Ok(files)
+    }
+
     /// Removes two thirds of the files.
     async fn prune(&mut self, world: &mut World, node: usize) -> Result<(), String> {
         let fs = mount_of(world, node)?;
         let going = Vec::from_iter(self.synced.extract_if(.., |_| world.rng.percent(66)));
+        let dir = self.dir.unwrap_or(fs.root());
         let removal = async {
             for file in going {
                 let name = format!("spread-{}", file.number);
-                fs.unlink(&Caller::default(), fs.root(), name.as_bytes())
-                    .await?;
+                fs.unlink(&Caller::default(), dir, name.as_bytes()).await?;
             }
             fs.free_removed().await;
             fs.sync().await
@@ -222,8 +250,9 @@ async fn fail_in_trim(world: &mut World, files: &mut Files) -> Result<(), String
     let mut saves = Vec::new();
     for node in world.up() {
         sleep(Duration::from_millis(world.rng.below(30))).await;
-        let save = save(mount_of(world, node)?, world.rng.next_u64());
-        saves.push(tokio::spawn(save));
+        let fs = mount_of(world, node)?;
+        let root = fs.root();
+        saves.push(tokio::spawn(save(fs, root, world.rng.next_u64())));
     }
 
     let longest_ms = [20, 200, 1000][world.rng.below(3) as usize];
@@ -293,7 +322,7 @@ async fn write_into_empty_region(world: &mut World, node: usize) -> Result<File,
         held.push(hold_region(&disk).await?);
     }
 
-    let written = within("a write", write(&fs, world.rng.next_u64())).await?;
+    let written = within("a write", write(&fs, fs.root(), world.rng.next_u64())).await?;
     for blocks in held {
         disk.unalloc(blocks);
     }

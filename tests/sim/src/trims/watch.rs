@@ -7,7 +7,7 @@
 //! - A region that a refill has backed holds nothing older than that refill.
 
 use crate::taps::Taps;
-use cluster::config::{CopyMap, Member, MemberState, Regions};
+use cluster::config::{CopyMap, Member, MemberState, MirrorInfo, Regions};
 use cluster::{Config, DiskId, Epoch, MirrorId, VecSet};
 use mirror::{Kind, REGION_BLOCKS, Version};
 use node::Node;
@@ -115,6 +115,16 @@ async fn check(
     let changes = changes(before, after);
     if !changes.is_empty() {
         after.check_invariants();
+    }
+
+    for (id, mirror) in &after.mirrors {
+        let has_grown = |old: &MirrorInfo| mirror.backed_blocks() > old.backed_blocks();
+        let is_refill =
+            |change: &Change| change.mirror == *id && change.before.state == MemberState::InSync;
+        if before.mirrors.get(id).is_some_and(has_grown) && !changes.iter().any(is_refill) {
+            let event = ("trimmed regions returned", *id, after.epoch);
+            taps.lock().trims.seen.insert(event);
+        }
     }
 
     for change in changes {
