@@ -465,7 +465,8 @@ problem_codes! {
         without_quorum: WithoutQuorum::Dropped,
         meaning: "A note, with an alert: if a node died, the other disks would [lack the \
             space](../operate/healing.md#space) to stand in for all its copies. It names the file \
-            system that holds the most unused space.",
+            system that holds the most unused space. A cluster that has no node to heal onto, such \
+            as one with two data nodes, gets no alert.",
         remedy: "Run `pulsar fs trim NAME`, remove files, or add disks. If the pool is meant to be \
             this full, run `pulsar alert mute heal_lacks_space`.",
     }
@@ -571,15 +572,18 @@ problem_codes! {
         topic: ProblemTopic::Space,
         severity: Severity::Warning,
         without_quorum: WithoutQuorum::Dropped,
-        meaning: "A repair has dropped damaged quotas. Directories, users and groups that may have \
-            lost their limits cannot grow, so their writes fail with `EDQUOT`.",
+        meaning: "A repair has dropped damaged quotas. So that nobody fills the file system \
+            meanwhile, a directory that has lost its quota cannot grow, and its writes fail with \
+            `EDQUOT`. Neither can a user or a group without a limit, except root, if the file \
+            system has ever had limits of that kind.",
         remedy: "Set the missing limits again with `pulsar quota set`. Then run `pulsar quota ack \
             NAME`, which lets the accounts without a limit grow again.",
     }
     FsFull = "fs_full" {
         topic: ProblemTopic::Space,
         severity: Severity::Warning,
-        meaning: "A file system has less than 1 % of its space left.",
+        meaning: "A file system has less than 1 % of its space left. The status then answers \"are \
+            writes accepted?\" with no.",
         remedy: "Remove files, raise its limit, or add disks. If it has snapshots, they keep the \
             removed files, so you may have to delete some of them too. `pulsar snapshot list` \
             shows how much each one would free.",
