@@ -347,17 +347,17 @@ problem_codes! {
     DiskFaulted = "disk_faulted" {
         topic: ProblemTopic::Disks,
         severity: Severity::Warning,
-        meaning: "A disk has [failed or vanished](../operate/disks.md#how-devices-fail), and \
-            Pulsar no longer uses it. Its data is degraded: each of its blocks has one copy fewer.",
+        meaning: "A disk has [failed or vanished](devices.md#how-devices-fail), and Pulsar no \
+            longer uses it. Its data is degraded: each of its blocks has one copy fewer.",
         remedy: "If a cable or controller was at fault, fix it and run `pulsar restart`. If the \
             disk is broken, run `pulsar disk replace DISK PATH`.",
     }
     DiskUnconfirmed = "disk_unconfirmed" {
         topic: ProblemTopic::Disks,
         severity: Severity::Warning,
-        meaning: "A disk has failed the [test](../operate/disks.md#probes) of `pulsar status \
-            --probe`, or has not answered it in time. As a note, it means that nothing has read or \
-            written the disk for a day, so it may have died unnoticed.",
+        meaning: "A disk has failed the [test](devices.md#probes) of `pulsar status --probe`, or \
+            has not answered it in time. As a note, it means that nothing has read or written the \
+            disk for a day, so it may have died unnoticed.",
         remedy: "Do not stop any node until `pulsar status -x --probe` prints `all is well`.",
     }
     SsdFailed = "ssd_failed" {
@@ -397,8 +397,8 @@ problem_codes! {
     DiskWorn = "disk_worn" {
         topic: ProblemTopic::Disks,
         severity: Severity::Warning,
-        meaning: "A disk has [bad sectors that no write cures](../operate/disks.md#worn-disks). \
-            Their blocks have one copy less than you have asked for.",
+        meaning: "A disk has bad sectors that no write cures, as when a drive has run out of spare \
+            sectors. Their blocks have one copy less than you have asked for.",
         remedy: "Add a new disk, and then remove the worn one with `pulsar disk remove`. If you \
             have mended another cause, such as a cable, a whole scrub ends the problem.",
     }
@@ -487,13 +487,14 @@ problem_codes! {
             intact. Or the only staying copy has bad sectors that a rewrite does not cure.",
         remedy: "Bring the absent disk or its node back. If it is lost for good, remove the node, \
             or replace or remove the disk. Replace or remove a disk with such sectors. The work \
-            then ends by itself.",
+            then ends by itself. If blocks were lost, [`pulsar fsck` names their \
+            files](../operate/recovery.md#damage-on-every-copy).",
     }
     CopiesChecking = "copies_checking" {
         topic: ProblemTopic::Redundancy,
         severity: Severity::Ok,
         meaning: "A note: before a move or a lower `copies` drops a copy, the cluster [verifies \
-            the copies that stay](../operate/disks.md#bad-sectors-during-a-move).",
+            the copies that stay](devices.md#copies-that-must-stay).",
         remedy: "Nothing.",
     }
     CopiesNotSpread = "copies_not_spread" {
@@ -518,7 +519,8 @@ problem_codes! {
         severity: Severity::Warning,
         meaning: "Some copies are outside [the class of disks](../operate/ssds.md#classes) that \
             their file system has chosen, because that class lacks space or nodes. They are safe, \
-            but may be slower.",
+            but may be slower. New data goes there too while too few nodes or racks have a working \
+            disk of the class.",
         remedy: "Bring back the nodes that are down, add disks of that class, or free some of its \
             space. The copies then move back by themselves. To use all disks instead, run `pulsar \
             fs set NAME class=any`.",
@@ -604,9 +606,11 @@ problem_codes! {
         meaning: "A node cannot write to its state directory: its system disk is full, read-only, \
             out of inodes, or hangs. The node does not count as a voter for \"can a node be \
             lost?\". It keeps serving, and [follows the others in \
-            memory](../operate/troubleshooting.md#a-full-or-failing-system-disk).",
+            memory](devices.md#the-system-disk).",
         remedy: "Check that disk with `df`, `df -i` and `dmesg`, and do not stop another node \
-            meanwhile. The node recovers by itself once it can write.",
+            meanwhile. The node recovers by itself once it can write. Never delete anything in the \
+            state directory. If an ext4 system disk has turned read-only, run `fsck` and reboot, \
+            which keeps the node's vote.",
     }
     SystemDiskLow = "system_disk_low" {
         topic: ProblemTopic::Space,
@@ -621,8 +625,8 @@ problem_codes! {
         without_quorum: WithoutQuorum::Local,
         meaning: "A note that a node's system disk has taken more than a second for each of its \
             last trial writes. The node [follows the others in \
-            memory](../operate/troubleshooting.md#a-full-or-failing-system-disk), so programs wait \
-            for it only while the cluster needs its vote.",
+            memory](devices.md#the-system-disk), so programs wait for it only while the cluster \
+            needs its vote.",
         remedy: "Check the load and the health of that disk with `iostat -x` and `dmesg`.",
     }
     SnapshotsPaused = "snapshots_paused" {
@@ -840,9 +844,9 @@ problem_codes! {
     MountedTwice = "mounted_twice" {
         topic: ProblemTopic::Mounts,
         severity: Severity::Ok,
-        meaning: "A note: this node has [separate mounts](../start/install.md#separate-mounts) of \
-            one file system, each with its own cache. Their programs act like those of \
-            different nodes, and `mv` of a file onto itself across two mounts removes the file.",
+        meaning: "A note: this node has [separate mounts](mounts.md#separate-mounts) of one file \
+            system, each with its own cache. Their programs act like those of different nodes, and \
+            `mv` of a file onto itself across two mounts removes the file.",
         remedy: "If programs use the same files through these mounts, keep one, and mount the \
             others again.",
     }
