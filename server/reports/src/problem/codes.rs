@@ -283,7 +283,9 @@ problem_codes! {
         topic: ProblemTopic::Network,
         severity: Severity::Bad,
         meaning: "Two running nodes cannot reach each other. The cluster continues without one of \
-            them.",
+            them after 3 to 7 s. It keeps a node that has the only current copy of some data, and \
+            otherwise prefers good links, copies, mounts and services. A node that keeps dropping \
+            out must wait longer each time, up to about 3 minutes.",
         remedy: "Check the firewalls, routes and MTU between the two nodes, for UDP and TCP in \
             both directions. The node then returns by itself.",
     }
@@ -698,12 +700,11 @@ problem_codes! {
         without_quorum: WithoutQuorum::Local,
         meaning: "Changes or locks of programs were lost. The cause is a crash, a cut-off or a \
             stop of a node, an administrator's `--accept-loss`, a restore of all copies from older \
-            images, or [a damaged log](../operate/recovery.md#a-bad-sector-in-a-disks-log) on all \
-            copies. A file can also lose [writes to a memory mapping](semantics.md#mappings), for \
-            example at a full quota; that report ends when you remove or replace the file. \
-            \"Cannot tell\" means that no write was undone, but [another node may have held a \
-            program's lock](semantics.md#locks). The problem stays on all nodes, even across \
-            restarts.",
+            images, or [a damaged log](rescues.md#a-bad-sector-in-a-disks-log) on all copies. A \
+            file can also lose [writes to a memory mapping](semantics.md#mappings), for example at \
+            a full quota; that report ends when you remove or replace the file. \"Cannot tell\" \
+            means that no write was undone, but [another node may have held a program's \
+            lock](semantics.md#locks). The problem stays on all nodes, even across restarts.",
         remedy: "Run `pulsar losses`, and check or restore the files that it lists. Then run \
             `pulsar losses ack`.",
     }
