@@ -647,8 +647,10 @@ problem_codes! {
         meaning: "A restore has stopped before its end, because of Ctrl-C, an error or a crash. \
             Some files may be only partly restored. Its snapshot and its `before-restore` \
             snapshot cannot be deleted meanwhile.",
-        remedy: "Run the restore again. `pulsar snapshot list` shows its path. Or accept the files \
-            as they are with `pulsar snapshot ack FS@NAME`.",
+        remedy: "Run the restore again, for the path that `pulsar snapshot list` shows or for a \
+            directory above it. To undo it, restore the `before-restore` snapshot of the first \
+            attempt, which alone has the original state. Or accept the files as they are with \
+            `pulsar snapshot ack FS@NAME`.",
     }
     DateInFuture = "date_in_future" {
         topic: ProblemTopic::Space,
@@ -777,9 +779,9 @@ problem_codes! {
         remedy: "Run `pulsar replicate status`. Check the other site and its free space. If the \
             sending node was removed or reinstalled, repeat `pulsar replicate add`. After damage \
             or a loss, [copy back the files that this site \
-            lacks](../operate/second-site.md#when-a-site-is-damaged), and run `pulsar replicate \
-            verify FS --repair`. A first run or a slow link may need a longer interval. If the \
-            copy was promoted, [end the drill](../operate/second-site.md#a-drill), or [go \
+            lacks](replication.md#when-a-site-is-damaged), and run `pulsar replicate verify FS \
+            --repair`. A first run or a slow link may need a longer interval. If the copy was \
+            promoted, [end the drill](../operate/second-site.md#a-drill), or [go \
             back](../operate/second-site.md#going-back) after a real failover.",
     }
     ReplicaSilent = "replica_silent" {
