@@ -23,7 +23,7 @@ const USUAL_TAG: &str = "keep";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Take a snapshot. It shows one instant of all nodes, under .snapshots/NAME in each mount
+    /// Take a snapshot. It shows one instant of all nodes, in .snapshots/NAME of the root directory
     Create {
         /// Name of the file system, or FS@NAME
         fs: String,

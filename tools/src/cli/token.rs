@@ -55,7 +55,7 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
     // A capital M would mean months.
     let time = humantime::parse_duration(&text.trim().to_ascii_lowercase()).map_err(why)?;
     if time.as_secs() == 0 {
-        Err("the time must be at least one second".into())
+        Err("the time is too short; write 30m, 1h or 2d".into())
     } else {
         Ok(time)
     }
