@@ -910,8 +910,7 @@ problem_codes! {
             there. Two servers could then change the same files, so Pulsar starts the service \
             nowhere meanwhile. The node kills the unit, unless the node has an older version or \
             does not allow root, the unit may be the node's [own \
-            instance](../workloads/services.md#a-nodes-own-instance-of-a-unit), or the service is \
-            unfenced.",
+            instance](semantics.md#a-nodes-own-instance-of-a-unit), or the service is unfenced.",
         remedy: "If the instance is the node's own, give it other files, and leave the node out \
             with `pulsar ha set NAME on=…`. Otherwise do not stop it cleanly, because a database \
             would then write into the files of the real server. If it still runs after a minute, \
