@@ -8,8 +8,9 @@
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves
 //!   bytes for this node.
 //! - It waits for space in the pool, and some node zeroes vacated areas.
-//! - It waits for other work, and some node has a long wait that advances. It may be waiting for
-//!   that one. That excuses no late mirror while a write of this node has stalled on a disk.
+//! - It waits for other work, and some node has a long wait that advances, or one for disks that
+//!   has not stalled. It may be waiting for that one. That excuses no late mirror while a write of
+//!   this node has stalled on a disk.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
 
@@ -259,9 +260,18 @@ impl Watch {
         creeping
     }
 
-    /// The age of this node's oldest long wait that advances.
+    /// The age of this node's oldest long wait that advances, or that may still do so in time.
     pub fn slow_for(&self, now: Instant) -> Option<Duration> {
-        self.slow.iter().map(|(_, began)| now.since(*began)).max()
+        let advancing = self.slow.iter().map(|(_, began)| now.since(*began));
+
+        // A disk may take nearly 10 s for its first step. Other nodes would hear of it too late.
+        let has_time_left = |record: &&Record| {
+            waits_for_disks(record.wait.on) && now.since(record.advanced) < STALL
+        };
+        let pending = self.records.values().filter(has_time_left);
+        let pending = pending.map(|record| now.since(record.began));
+
+        advancing.chain(pending.filter(|age| *age >= LONG)).max()
     }
 
     /// For how long work on a file system has made no step, because of a disk or another node.
@@ -671,6 +681,35 @@ mod tests {
             first_stall(|second| (behind_a_flush.clone(), (second % 8 == 0).then_some(0))),
             None
         );
+    }
+
+    /// The holder of a token writes to a slow disk, and the other node hears of it 2 s later.
+    #[test]
+    fn late_news_cause_no_stall() {
+        let first_stall_of_asker = |first_write_ends: u64| {
+            let mut holder = Watch::default();
+            let mut asker = Watch::default();
+            let mut news = vec![None; 2];
+            (0..60).find(|&second| {
+                let flushing = Sample {
+                    waits: [call(1, Cause::Writes, 0)].into(),
+                    oldest_done: (second > 0 && second % first_write_ends == 0).then_some(at(0)),
+                    ..Sample::default()
+                };
+                holder.observe(at(second), flushing);
+                news.push(holder.slow_for(at(second)));
+
+                let asking = Sample {
+                    waits: [call(1, Cause::Token(FILE), 0)].into(),
+                    ..Sample::default()
+                };
+                asker.observe(at(second), asking);
+                !asker.stalls(at(second), news.remove(0)).is_empty()
+            })
+        };
+
+        assert_eq!(first_stall_of_asker(9), None);
+        assert_eq!(first_stall_of_asker(100), Some(12));
     }
 
     #[test]
