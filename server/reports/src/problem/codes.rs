@@ -644,9 +644,9 @@ problem_codes! {
     RestoreInterrupted = "restore_interrupted" {
         topic: ProblemTopic::Space,
         severity: Severity::Warning,
-        meaning: "A restore has stopped before its end, because of Ctrl-C, an error or a crash. \
-            Some files may be only partly restored. Its snapshot and its `before-restore` \
-            snapshot cannot be deleted meanwhile.",
+        meaning: "A restore has stopped before its end, because of Ctrl-C, an error or a crash, or \
+            a file has failed for another reason than damage. Some files may be only partly \
+            restored. Its snapshot and its `before-restore` snapshot cannot be deleted meanwhile.",
         remedy: "Run the restore again, for the path that `pulsar snapshot list` shows or for a \
             directory above it. To undo it, restore the `before-restore` snapshot of the first \
             attempt, which alone has the original state. Or accept the files as they are with \
