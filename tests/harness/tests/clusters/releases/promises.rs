@@ -15,12 +15,14 @@ use std::time::Duration;
 /// The stopped cluster that `tests/contract/clusters/write.sh` has stored for a release.
 pub(super) fn unpack(release: &str) -> RealCluster {
     let archive = contract::root().join(release).join("cluster.tar.xz");
+    let unpacker = contract::root().join("clusters/unpack.py");
     let program = fs::canonicalize(harness::cluster::pulsar()).expect("the program exists");
     RealCluster::stopped(3, |dir| {
         let script = format!(
-            r#"tar -xJf '{}'
+            r#"'{}' '{}'
             grep -rlIZ @DIR@ state --exclude='*.img' | xargs -0 sed -i "s|@DIR@|$PWD|g"
             mkdir -p bin copy media n1 n2 n3; ln -s '{}' bin/pulsar"#,
+            unpacker.display(),
             archive.display(),
             program.display()
         );
