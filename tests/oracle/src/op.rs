@@ -506,3 +506,10 @@ pub fn hash(bytes: &[u8]) -> u64 {
 pub fn zeros(bytes: &[u8]) -> usize {
     bytes.iter().filter(|byte| **byte == 0).count()
 }
+
+/// Whether `part` occurs in the bytes. It must not be empty.
+#[must_use]
+pub fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    let mut windows = bytes.windows(part.len());
+    windows.any(|window| window[0] == part[0] && window == part)
+}

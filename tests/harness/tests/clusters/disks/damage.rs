@@ -4,7 +4,7 @@ use crate::common::{LONG, wait_events, write_synced};
 use harness::LATE;
 use harness::cluster::{Options, RealCluster, clock, sh, within};
 use nix::libc;
-use oracle::op::{errno, hash, pattern};
+use oracle::op::{contains, errno, hash, pattern};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -12,8 +12,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// Visits all blocks of a disk image, with their offsets.
+/// Visits the blocks of a disk image that have more than zeros, with their offsets. Most blocks
+/// have only zeros, and the loops of the tests are not optimised.
 pub(crate) fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
+    const ZEROS: &[u8] = &[0; 4096];
     let mut file = File::open(image).expect("the disk's file");
     let len = file.metadata().expect("the disk's file").len();
     let mut at = 0;
@@ -27,7 +29,9 @@ pub(crate) fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
         file.seek(SeekFrom::Start(at)).expect("a seek");
         let n = file.read(&mut buffer).expect("a read");
         for (i, part) in buffer[..n].chunks(4096).enumerate() {
-            at_block(at + i as u64 * 4096, part);
+            if part != ZEROS {
+                at_block(at + i as u64 * 4096, part);
+            }
         }
         at += n.max(1) as u64;
     }
@@ -232,11 +236,9 @@ fn damaged_copies_are_read_around_and_repaired() {
     for node in 1..=3 {
         let mut places = Vec::new();
         look(&cluster.disk(node), |place, part| {
-            places.extend(
-                part.windows(DOOMED.len())
-                    .any(|b| b == DOOMED)
-                    .then_some(place),
-            )
+            if contains(part, DOOMED) {
+                places.push(place);
+            }
         });
         damage(&cluster, node, places);
     }

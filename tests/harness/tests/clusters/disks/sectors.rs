@@ -1,6 +1,7 @@
 //! Unreadable sectors on the only good copy, while another disk is resynced. The test needs root
 //! and /dev/fuse. `ci` runs it.
 
+use super::damage::look;
 use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, within};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,17 +31,14 @@ pub(super) fn write_files(mount: &Path) {
 
 /// Finds the blocks of the files on a disk.
 pub(super) fn places(image: &Path) -> BTreeMap<(u64, u64), u64> {
-    let file = File::open(image).expect("an image");
     let mut found = BTreeMap::new();
-    let mut data = vec![0; BLOCK];
-    for at in 0..file.metadata().expect("its size").len() / BLOCK as u64 {
-        file.read_exact_at(&mut data, at * BLOCK as u64)
-            .expect("a block");
+    look(image, |offset, data| {
+        let at = offset / BLOCK as u64;
         let mark = u64::from_le_bytes(data[..8].try_into().expect("8 bytes"));
         if mark >> 48 == 0xb10c && data == contents(mark >> 32 & 0xffff, mark & 0xffff_ffff) {
             found.insert((mark >> 32 & 0xffff, mark & 0xffff_ffff), at);
         }
-    }
+    });
     found
 }
 

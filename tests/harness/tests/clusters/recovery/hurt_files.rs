@@ -27,7 +27,7 @@ fn fsck(cluster: &RealCluster, flags: &[&str], code: i32, text: &str) {
 fn sector_with(pair: &Pair, node: usize, text: &str) -> u64 {
     let mut last = 0;
     look(&pair.cluster.disk(node), |place, block| {
-        if String::from_utf8_lossy(block).contains(text) {
+        if oracle::op::contains(block, text.as_bytes()) {
             last = place / 4096;
         }
     });
