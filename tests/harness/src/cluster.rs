@@ -8,9 +8,12 @@
 //! /dev/fuse.
 
 use crate::LATE;
+use nix::poll::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -20,6 +23,9 @@ use std::time::Duration;
 
 /// The time limit of an ordinary command.
 const COMMAND_TIME: Duration = Duration::from_secs(120);
+
+/// How often the wait for a command looks at its time limit.
+const LIMIT_INTERVAL_MS: u8 = 250;
 
 /// How long a look at the status waits for the control socket, before it asks `pulsar`.
 const STATUS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -88,6 +94,7 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
             .map(|p| Box::new(p) as Box<dyn io::Read + Send>),
     );
     let end = clock() + time;
+    let exit = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -100,7 +107,15 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
                 format!("{LATE}{shown} took longer than {time:?}"),
             ));
         }
-        std::thread::sleep(Duration::from_millis(5));
+        match &exit {
+            Ok(exit) => {
+                // The next turn asks the process itself, so an interrupted wait does no harm.
+                let mut wanted = [PollFd::new(exit.as_fd(), PollFlags::POLLIN)];
+                let _ = poll(&mut wanted, LIMIT_INTERVAL_MS);
+            }
+            // The command runs already, so a lack of descriptors must not abandon it.
+            Err(_) => std::thread::sleep(Duration::from_millis(5)),
+        }
     };
 
     // Daemons that the command started should have closed its pipes. If they have not, the output
