@@ -158,6 +158,11 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn start(dir: PathBuf) -> Load {
+        Load::with_pauses(dir, Duration::ZERO)
+    }
+
+    /// Like `start`, with a pause after each file. That suits a test that mostly waits.
+    pub(crate) fn with_pauses(dir: PathBuf, pause: Duration) -> Load {
         let end = Arc::new(AtomicBool::new(false));
         let stop = end.clone();
         let thread = std::thread::spawn(move || {
@@ -168,6 +173,7 @@ impl Load {
                 std::io::Write::write_all(&mut &file, &content(files)).expect("written");
                 file.sync_all().expect("durable");
                 files += 1;
+                std::thread::sleep(pause);
             }
             files
         });

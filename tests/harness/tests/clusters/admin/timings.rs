@@ -32,7 +32,8 @@ fn timings_change_under_programs() {
     let cluster = RealCluster::up(&Options::default());
     add(&cluster, "sleeper", "sh", "exec sleep 999");
     let (owner, term) = owner_after(&cluster, 1, "sleeper", 0);
-    let load = Load::start(cluster.mount(owner).join("load"));
+    let pause = Duration::from_millis(50);
+    let load = Load::with_pauses(cluster.mount(owner).join("load"), pause);
     let bystander = || {
         let busy = [owner, leader(&cluster)];
         (1..=3).find(|node| !busy.contains(node)).expect("a node")

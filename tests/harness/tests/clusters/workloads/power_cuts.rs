@@ -237,6 +237,17 @@ fn lacking(name: &str) -> Option<String> {
 
 /// Prints the losses on both file systems. Pulsar must have none, even where ext4 has some.
 fn compare(names: &[&'static str], usual_cuts: u32) {
+    cut_power(names, usual_cuts, Beside::Ext4);
+}
+
+/// The file system whose losses a test prints for comparison. No verdict depends on them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Beside {
+    Nothing,
+    Ext4,
+}
+
+fn cut_power(names: &[&'static str], usual_cuts: u32, beside: Beside) {
     if let Some(need) = names.iter().copied().find_map(lacking) {
         let why = format!("{need} is not installed");
         assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{why}");
@@ -250,8 +261,10 @@ fn compare(names: &[&'static str], usual_cuts: u32) {
     for (number, name) in names.iter().enumerate() {
         let own = |parent: &str| cluster.dir().join(parent).join(number.to_string());
         on_pulsar.push(Program::new(name, own("n1"), own("n2"), own("side")));
-        let dir = ext4.add(own("ext4")).join("files");
-        on_ext4.push(Program::new(name, dir.clone(), dir, own("ext4-side")));
+        if beside == Beside::Ext4 {
+            let dir = ext4.add(own("ext4")).join("files");
+            on_ext4.push(Program::new(name, dir.clone(), dir, own("ext4-side")));
+        }
     }
 
     let cuts = harness::size("PULSAR_CUTS", usual_cuts);
@@ -259,12 +272,16 @@ fn compare(names: &[&'static str], usual_cuts: u32) {
     let moments = [Moment::AfterRound, Moment::Any].into_iter().cycle();
     for moment in moments.take(cuts as usize) {
         cut_once(&cluster, &mut on_pulsar, moment, &mut random);
-        cut_once(&ext4, &mut on_ext4, moment, &mut random);
+        if beside == Beside::Ext4 {
+            cut_once(&ext4, &mut on_ext4, moment, &mut random);
+        }
     }
 
     println!("| losses in {cuts} cuts | Pulsar | ext4 |");
-    for (ours, theirs) in on_pulsar.iter().zip(&on_ext4) {
-        println!("| {} | {} | {} |", ours.name, ours.losses, theirs.losses);
+    for (number, ours) in on_pulsar.iter().enumerate() {
+        let theirs = on_ext4.get(number);
+        let theirs = theirs.map_or("-".into(), |program| program.losses.to_string());
+        println!("| {} | {} | {theirs} |", ours.name, ours.losses);
     }
     let is_whole = on_pulsar.iter().all(|program| program.losses == 0);
     assert!(is_whole, "programs have lost old data on Pulsar");
@@ -274,9 +291,9 @@ fn compare(names: &[&'static str], usual_cuts: u32) {
 const GIT_AND_SQLITE: [&str; 4] = ["git:all", "git", "sqlite:delete", "sqlite:wal"];
 
 #[test]
-#[ignore = "needs root, /dev/fuse and loop devices"]
+#[ignore = "needs root and /dev/fuse"]
 fn git_and_sqlite_survive_power_cuts() {
-    compare(&GIT_AND_SQLITE, 2);
+    cut_power(&GIT_AND_SQLITE, 2, Beside::Nothing);
 }
 
 #[test]
