@@ -1,5 +1,5 @@
 //! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes
-//! under load.
+//! under load in the long test.
 
 use crate::common::*;
 use crate::failures::blocking::{crash_at_once, worker};
@@ -302,9 +302,17 @@ fn a_crash_reports_what_it_loses() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn programs_outlive_crashes() {
+    crash_under_programs(3);
+}
+
+#[test]
+#[ignore = "long: repeats the crashes"]
+fn programs_outlive_many_crashes() {
+    crash_under_programs(harness::size("PULSAR_CRASHES", 6));
+}
+
+fn crash_under_programs(crashes: u32) {
     let Some(cluster) = cluster() else { return };
-    let crashes =
-        std::env::var("PULSAR_CRASHES").map_or(6, |count| count.parse().expect("a number"));
     let mount = cluster.mount(1);
     let other = cluster.mount(2);
     sh(

@@ -1,5 +1,5 @@
 //! `pulsar restart` under programs that must notice only a pause. `PULSAR_RESTARTS` sets the number
-//! of restarts.
+//! of restarts in the long test.
 
 use crate::common::*;
 use crate::failures::blocking::{Session, daemon};
@@ -45,9 +45,17 @@ pub(crate) fn cluster() -> Option<RealCluster> {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn programs_outlive_restarts() {
+    restart_under_programs(2);
+}
+
+#[test]
+#[ignore = "long: repeats the restarts"]
+fn programs_outlive_many_restarts() {
+    restart_under_programs(harness::size("PULSAR_RESTARTS", 5));
+}
+
+fn restart_under_programs(restarts: u32) {
     let cluster = RealCluster::up(&Options::default());
-    let restarts =
-        std::env::var("PULSAR_RESTARTS").map_or(5, |count| count.parse().expect("a number"));
     let mount = cluster.mount(1);
     let other = cluster.mount(2);
     sh(

@@ -115,6 +115,16 @@ fn file_accesses_refresh_mappings() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_lock_refreshes_a_files_mappings() {
+    count_in_turn(60);
+}
+
+#[test]
+#[ignore = "long: repeats the turns"]
+fn many_locks_refresh_a_files_mappings() {
+    count_in_turn(200);
+}
+
+fn count_in_turn(turns: u64) {
     let s = Shared::new(3);
     for kind in [LockKind::Process, LockKind::Flock] {
         s.files[0].write_all_at(&[0; 3 * PAGE], 0).expect("a write");
@@ -123,7 +133,7 @@ fn a_lock_refreshes_a_files_mappings() {
                 let file = &s.files[at];
                 scope.spawn(move || {
                     let map = Mapping::new(file, 3 * PAGE, false).expect("mmap succeeds");
-                    for _ in 0..200 {
+                    for _ in 0..turns {
                         sys::lock(file, kind, LockMode::Write, 0, 0, true).expect("a lock");
                         for place in [0, 2 * PAGE + 8] {
                             let count = u64::from_le_bytes(
@@ -154,8 +164,8 @@ fn a_lock_refreshes_a_files_mappings() {
         let bytes = fs::read(&s.paths[0]).expect("the read succeeds");
         assert_eq!(
             [bytes[0], bytes[2 * PAGE + 8]],
-            [144; 2],
-            "{kind:?}: 400 counts, as a byte"
+            [(2 * turns) as u8; 2],
+            "{kind:?}: {turns} counts of each node, as a byte"
         );
     }
 

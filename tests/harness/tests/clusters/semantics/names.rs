@@ -375,6 +375,16 @@ fn a_waiting_rename_wins_no_claim() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn saving_by_rename_never_fails() {
+    save_by_rename(100);
+}
+
+#[test]
+#[ignore = "long: repeats the saves"]
+fn many_saves_by_rename_never_fail() {
+    save_by_rename(300);
+}
+
+fn save_by_rename(saves: u32) {
     let cluster = RealCluster::up(&Options::default());
     let save = |node: usize| {
         let dir = cluster.mount(node);
@@ -387,7 +397,7 @@ fn saving_by_rename_never_fails() {
         }
     };
     beside(&[&|_| save(2), &|_| save(3)], || {
-        for _ in 0..300 {
+        for _ in 0..saves {
             save(1);
         }
     });

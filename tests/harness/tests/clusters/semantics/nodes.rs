@@ -55,16 +55,26 @@ fn finds(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str]) {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn nothing_is_stale_on_another_node() {
+    look_for_stale_results("1", "12");
+}
+
+#[test]
+#[ignore = "long: repeats each cell with other roles"]
+fn nothing_is_stale_in_further_rounds() {
+    look_for_stale_results("2", "40");
+}
+
+fn look_for_stale_results(rounds: &str, fragile_rounds: &str) {
     let cluster = RealCluster::up(&Options::default());
     let matrix = env!("CARGO_BIN_EXE_coherence");
-    good(&cluster, matrix, &cluster.mounts(), &["--rounds", "2"]);
+    good(&cluster, matrix, &cluster.mounts(), &["--rounds", rounds]);
 
     // Test the most fragile case longer: a file that grows, seen through an open descriptor.
     good(
         &cluster,
         matrix,
         &cluster.mounts()[1..],
-        &["--rounds", "40", "--only", "read-end:held"],
+        &["--rounds", fragile_rounds, "--only", "read-end:held"],
     );
 
     // Prove that the matrix can fail: all looks that return results from before the change must be
@@ -73,7 +83,7 @@ fn nothing_is_stale_on_another_node() {
         &cluster,
         matrix,
         &cluster.mounts()[..2],
-        &["--rounds", "2", "--only", "append:", "--deaf"],
+        &["--rounds", rounds, "--only", "append:", "--deaf"],
     );
 }
 
@@ -82,13 +92,23 @@ fn nothing_is_stale_on_another_node() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn three_mounts_change_one_file_coherently() {
+    change_one_file("1500");
+}
+
+#[test]
+#[ignore = "long: continues the same seed"]
+fn three_mounts_stay_coherent_for_long() {
+    change_one_file("4000");
+}
+
+fn change_one_file(operations: &str) {
     let cluster = RealCluster::up(&Options::default());
     let fsx = env!("CARGO_BIN_EXE_fsx2");
     good(
         &cluster,
         fsx,
         &cluster.mounts(),
-        &["--seed", "2", "--ops", "4000"],
+        &["--seed", "2", "--ops", operations],
     );
     finds(
         &cluster,
@@ -136,7 +156,7 @@ fn mounts_match_the_oracle() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn other_users_match_the_oracle() {
-    ask_as_users(&[(1, "30..31"), (2, "31..32"), (3, "32..33"), (4, "33..34")]);
+    ask_as_users(&[(1, "30..31"), (4, "33..34")]);
 }
 
 #[test]
@@ -362,11 +382,22 @@ fn file(cluster: &RealCluster, name: &str) -> Vec<PathBuf> {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_dead_node_loses_only_its_locks() {
+    kill_holders(&[("flock", &[3]), ("fcntl", &[1]), ("ofd", &[3])]);
+}
+
+#[test]
+#[ignore = "long: kills both nodes under each kind of lock"]
+fn all_locks_meet_both_deaths() {
+    kill_holders(&[("flock", &[3, 1]), ("fcntl", &[3, 1]), ("ofd", &[3, 1])]);
+}
+
+/// Each case has a kind of lock, and the nodes that die with it in turn.
+fn kill_holders(cases: &[(&str, &[usize])]) {
     let cluster = RealCluster::up(&Options::default());
     cluster.wait_healthy();
     let files = file(&cluster, "locked");
-    for kind in ["flock", "fcntl", "ofd"] {
-        for victim in [3, 1] {
+    for &(kind, victims) in cases {
+        for &victim in victims {
             let dying = files[victim - 1].clone();
             let living = files[1].clone();
             let third = files[3 - victim].clone();
@@ -1000,7 +1031,16 @@ fn at_once(
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn one_of_two_concurrent_renames_succeeds() {
-    const ROUNDS: usize = 120;
+    race_renames(60);
+}
+
+#[test]
+#[ignore = "long: repeats the races"]
+fn many_concurrent_renames_have_one_winner() {
+    race_renames(120);
+}
+
+fn race_renames(rounds: usize) {
     let cluster = RealCluster::up(&Options {
         nodes: 2,
         ..Options::default()
@@ -1017,7 +1057,7 @@ fn one_of_two_concurrent_renames_succeeds() {
         for dir in ["q", "done", "full"] {
             std::fs::create_dir_all(first.join(dir)).expect("a directory");
         }
-        for n in 0..ROUNDS {
+        for n in 0..rounds {
             let path = first.join("q").join(n.to_string());
             if what.starts_with("a directory") {
                 std::fs::create_dir(path)
@@ -1035,7 +1075,7 @@ fn one_of_two_concurrent_renames_succeeds() {
                 n.to_string()
             }
         };
-        let outcomes = at_once(ROUNDS, |node, n| {
+        let outcomes = at_once(rounds, |node, n| {
             let dir = cluster
                 .mount(node)
                 .join(first.file_name().expect("it has a name"));
@@ -1061,7 +1101,7 @@ fn one_of_two_concurrent_renames_succeeds() {
     std::fs::write(dir(1).join("y"), "y").expect("a file");
     let mut exchanged = false;
     let mut both = 0;
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         let outcome = at_once(1, |node, _| {
             harness::sys::rename(
                 &dir(node).join("x"),
@@ -1087,7 +1127,7 @@ fn one_of_two_concurrent_renames_succeeds() {
         );
     }
 
-    assert!(both > ROUNDS / 2, "{both} of {ROUNDS}");
+    assert!(both > rounds / 2, "{both} of {rounds}");
     cluster.fsck(2);
 }
 

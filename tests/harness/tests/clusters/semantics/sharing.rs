@@ -13,15 +13,27 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// Creates a tree of thousands of files of all sizes and kinds outside the cluster. It has the C
-/// headers of this machine, and some files that are empty or longer than any of those.
-fn make_tree(root: &Path) {
-    // All of /usr/include has any size, depending on the machine.
-    sh(
-        root,
-        "mkdir include; cp -r /usr/include/linux /usr/include/asm-generic \
-         /usr/include/*-linux-gnu* include",
-    );
+/// Some directories of `/usr/include`. All of it has any size, depending on the machine.
+struct Headers {
+    names: &'static str,
+    files_min: usize,
+}
+
+const FEW_HEADERS: Headers = Headers {
+    names: "linux/netfilter* asm-generic",
+    files_min: 150,
+};
+const MANY_HEADERS: Headers = Headers {
+    names: "linux asm-generic *-linux-gnu*",
+    files_min: 1000,
+};
+
+/// Creates a tree of files of all sizes and kinds outside the cluster. It has C headers of this
+/// machine, and some files that are empty or longer than any of those.
+fn make_tree(root: &Path, headers: &Headers) {
+    let names = headers.names;
+    let copy = format!("mkdir include; to=$PWD/include; cd /usr/include; cp -r {names} \"$to\"");
+    sh(root, &copy);
     for file in 0..24u32 {
         let len = [0, 1, 4096, 5000, 300_000, 2_000_000][(file % 6) as usize];
         let dir = root.join(format!("include/d{}/sub", file % 3));
@@ -35,7 +47,7 @@ fn make_tree(root: &Path) {
         .parse()
         .expect("a number");
     assert!(
-        files > 1000,
+        files > headers.files_min,
         "/usr/include has only {files} files: is libc6-dev there?"
     );
 }
@@ -60,9 +72,19 @@ fn make_crate(dir: &Path) {
 #[test]
 #[ignore = "quick: needs root and /dev/fuse"]
 fn all_nodes_see_the_same_trees() {
+    share_trees(&FEW_HEADERS);
+}
+
+#[test]
+#[ignore = "long: repeats the work with more files"]
+fn all_nodes_see_the_same_large_trees() {
+    share_trees(&MANY_HEADERS);
+}
+
+fn share_trees(headers: &Headers) {
     let cluster = RealCluster::up(&Options::default());
     let scratch = tempfile::tempdir().expect("a directory");
-    make_tree(scratch.path());
+    make_tree(scratch.path(), headers);
     let source = scratch.path().display();
     let n1 = cluster.mount(1);
     let n2 = cluster.mount(2);

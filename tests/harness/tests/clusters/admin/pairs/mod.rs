@@ -19,7 +19,8 @@ use draw::{Dice, Meeting, TOPICS, Topic};
 use driver::{Driver, UNEXPLAINED, Verdict};
 use harness::cluster::{Options, RealCluster};
 
-const SHORT_ROUNDS: u32 = 36;
+/// Each topic gets two rounds.
+const SHORT_ROUNDS: u32 = 18;
 /// A few rounds find a planted bug, but a busy machine can spoil some.
 const PLANTED_ROUNDS_MAX: u32 = 60;
 const LONG_ROUNDS: u32 = 180;
@@ -69,6 +70,12 @@ fn check(nodes: usize, seed: u32, rounds: u32) {
 #[ignore = "needs root and /dev/fuse"]
 fn two_administrators_hear_the_truth() {
     check(2, harness::size("PULSAR_SEED", 1), SHORT_ROUNDS);
+}
+
+#[test]
+#[ignore = "long: continues the same seed"]
+fn two_administrators_keep_hearing_the_truth() {
+    check(2, harness::size("PULSAR_SEED", 1), 2 * SHORT_ROUNDS);
 }
 
 #[test]
