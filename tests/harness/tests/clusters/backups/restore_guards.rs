@@ -175,9 +175,7 @@ fn a_refusal_precedes_the_first_directory() {
 }
 
 // Window rc.4: n2 and n3 keep that release.
-#[test]
-#[ignore = "needs root, /dev/fuse and the history"]
-fn older_nodes_spare_a_restores_source() {
+fn run_beside_older_nodes(scripts: &[&str]) {
     let Some(previous) = release("last") else {
         return;
     };
@@ -187,15 +185,36 @@ fn older_nodes_spare_a_restores_source() {
     run(&cluster, "one restart");
     cluster.wait_healthy();
 
-    run(&cluster, SPOILED);
-    run(&cluster, BESIDE_OLDER_NODES);
+    for script in scripts {
+        run(&cluster, script);
+    }
     assert!(!cluster.logs().contains("cannot decode"));
 }
 
-const BESIDE_OLDER_NODES: &str = r#"
-is_interrupted() { one status --json | grep -q restore_interrupted; }
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn older_nodes_hinder_a_restore() {
+    run_beside_older_nodes(&[SLIGHTLY_SPOILED, REFUSED_BY_OLDER_NODES]);
+}
+
+#[test]
+#[ignore = "long: repeats the killed restore beside the last release"]
+fn older_nodes_spare_a_restores_source() {
+    run_beside_older_nodes(&[SPOILED, REFUSED_BY_OLDER_NODES, KILLED_BESIDE_OLDER_NODES]);
+}
+
+/// A restore that nobody interrupts needs no large directory.
+const SLIGHTLY_SPOILED: &str = r#"
+mkdir n1/wiki; echo old | tee n1/wiki/1000 >n1/other; one snapshot create dev@old; echo new | tee n2/wiki/1000 >n2/other
+"#;
+
+const REFUSED_BY_OLDER_NODES: &str = r#"
 exec 3<n2/other; flock 3; refused 'on n2 has a lock on /other' one snapshot restore dev@old /other --yes; exec 3<&-
 refused 'older version on n2, n3' one snapshot restore dev@old /wiki --yes; test "$(ls n1/.snapshots)" = old
+"#;
+
+const KILLED_BESIDE_OLDER_NODES: &str = r#"
+is_interrupted() { one status --json | grep -q restore_interrupted; }
 flags=--force; halfway; kill -KILL $restore; soon is_interrupted; grep 'warning.*older node' restored
 for name in $(ls n1/.snapshots); do refused 'has the hold.*unfinished-restore' two snapshot delete dev $name; done
 one snapshot restore dev@old /wiki --force; if is_interrupted; then exit 1; fi

@@ -58,7 +58,7 @@ fn opens_without_a_node(name: &str) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats an upgrade with a missing node"]
 fn an_old_cluster_opens_without_a_node() {
     opens_without_a_node("0.2.0");
 }
