@@ -67,7 +67,7 @@ fn voters(cluster: &RealCluster, node: usize) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats a story of the simulator"]
 fn a_power_failure_needs_no_command() {
     let cluster = with_three_copies();
     cut_power(&cluster, &[1, 2, 3]);
@@ -83,7 +83,7 @@ fn a_power_failure_needs_no_command() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats a story of the simulator"]
 fn an_image_awaits_the_last_members() {
     let cluster = with_three_copies();
     lose(&cluster, 2);

@@ -204,7 +204,7 @@ fn disks_of_lost_nodes_are_adopted() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats the removal of a disk"]
 fn removed_disks_are_emptied_first() {
     // The file system is reserved, so that the other disks have no space for more copies.
     let cluster = RealCluster::up(&Options {

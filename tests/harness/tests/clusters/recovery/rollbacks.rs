@@ -52,7 +52,7 @@ fn until_repaired(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats the simulator's rollbacks"]
 fn one_restored_machine_loses_nothing() {
     let cluster = RealCluster::up(&Options::default());
     fill(&cluster, &[1, 2, 3], "old");
@@ -70,7 +70,7 @@ fn one_restored_machine_loses_nothing() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats the simulator's rollbacks"]
 fn three_restored_disks_give_one_tree() {
     let cluster = RealCluster::up(&Options::default());
     for (node, text) in [(1, "first"), (2, "second"), (3, "third")] {
@@ -178,7 +178,7 @@ fn later_writes_await_their_absent_node() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats a unit test on real daemons"]
 fn an_image_serves_after_an_accepted_loss() {
     let cluster = RealCluster::up(&Options::default());
     let [old, _] = restore_beside_absent_partner(&cluster);
