@@ -146,7 +146,7 @@ fn costs_grow_no_faster_than_jobs() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: measures a placement that unit tests check"]
 fn walks_read_no_rotating_disk() {
     rotating("targets structures");
 }

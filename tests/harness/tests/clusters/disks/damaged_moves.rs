@@ -111,7 +111,7 @@ impl Pair {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats the sweep of bad sectors"]
 fn moves_fetch_blocks_from_either_copy() {
     let pair = Pair::new();
     pair.restart();

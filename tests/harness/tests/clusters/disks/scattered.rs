@@ -53,7 +53,7 @@ fn has_data_across_runs(cluster: &RealCluster) -> bool {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats the simulator with a large file"]
 fn a_scattered_copy_alone_keeps_the_files() {
     // On smaller disks, a mirror has only one region.
     let cluster = RealCluster::up(&Options {

@@ -192,7 +192,7 @@ fn sqlite_in_turns(journal_mode: &str) {
 }
 
 #[test]
-#[ignore = "quick: needs root and /dev/fuse"]
+#[ignore = "long: repeats the appends with small records"]
 fn appends_from_two_nodes_all_arrive() {
     const SECONDS: u64 = 10;
     let cluster = RealCluster::up(&Options::default());

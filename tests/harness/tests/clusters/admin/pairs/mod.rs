@@ -117,7 +117,7 @@ fn require_found(bug: &str, is_wanted: impl Fn([Command; 2]) -> bool) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: plants a second bug"]
 fn pairs_find_a_restore_without_hold() {
     require_found("DeletionIgnoresRestores", |pair| match pair {
         [Command::Delete(name), Command::Restore(restore)] => restore.snapshot == name,

@@ -101,7 +101,7 @@ fn a_loss_stays_known_until_restored() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: repeats a loss in another area"]
 fn lost_tags_lead_to_their_file() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
