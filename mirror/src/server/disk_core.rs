@@ -60,8 +60,7 @@ pub(crate) fn counter(version: Version) -> u64 {
     version.0 as u64
 }
 
-/// A bug that a test can plant. Each takes a scattered copy for a contiguous one, and needs debug
-/// assertions.
+/// A bug that a test can plant. Each breaks a rule of the maps, and needs debug assertions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapBug {
     /// Fresh contents with neighbouring indexes share one write.
@@ -74,6 +73,10 @@ pub enum MapBug {
     UnmarkedRecords,
     /// The clearing of a trimmed region forgets all uncertain groups of its mirror.
     ForgetsLiveGroups,
+    /// A recovery writes the slots of a trimmed region as if their copy lay in one piece.
+    KeepsTrimmedSlots,
+    /// A rolled-back copy serves the blocks of the former users of its places.
+    KeepsForeignBlocks,
 }
 
 #[derive(Clone)]

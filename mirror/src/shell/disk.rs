@@ -45,6 +45,7 @@ use crate::shell::governor::Governor;
 use crate::shell::tasks::{Tasks, parallel};
 use batches::Batches;
 use bytes::Bytes;
+use cluster::config::Regions;
 use cluster::unflushed::is_no_space;
 use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, watch};
 use elevator::Elevator;
@@ -134,6 +135,9 @@ pub(crate) enum News {
 
 pub(crate) type OnNews = Box<dyn Fn(News) + Send + Sync>;
 
+/// The regions of a disk's copies that may have blocks of the former users of their places.
+pub(crate) type Doubts = VecMap<MirrorId, Regions>;
+
 pub(crate) struct Disk {
     device: Arc<PatientDevice>,
     core: Mutex<DiskCore>,
@@ -164,6 +168,8 @@ pub(crate) struct Disk {
     pub governor: Arc<Governor>,
     /// Whether the disk has dropped out, and must not return yet.
     pub is_held_out: AtomicBool,
+    /// `None` until the first recovery after the disk was opened.
+    pub doubts: Mutex<Option<Doubts>>,
     claims: discards::Claims,
     awaited: Mutex<front::Awaited>,
     probes: Mutex<probes::Probes>,
@@ -250,6 +256,7 @@ impl Disk {
             questions: Semaphore::new(QUESTIONS_MAX),
             governor: Governor::new(),
             is_held_out: AtomicBool::new(false),
+            doubts: Mutex::default(),
             claims: discards::Claims::default(),
             awaited: Mutex::default(),
             probes: Mutex::default(),

@@ -26,7 +26,7 @@ use crate::devices::probation::Probation;
 use crate::events::MirrorEvent;
 use crate::format::log::RecordKind;
 use crate::format::places::SlotPlaces;
-use crate::message::{Reply, Request, Slot, WriteHead, WriteMode, Writer};
+use crate::message::{Reply, Request, WriteHead, WriteMode, Writer};
 use crate::repairs::positions::Positions;
 use crate::server::completions::Completions;
 use crate::server::disk_core::{Incoming, MapBug, counter};
@@ -466,21 +466,11 @@ impl Server {
                 return Some(Outcome::Written);
             }
 
-            let mut incoming = Incoming::forget(area.mirror, None, epoch);
-            if !blocks.is_empty() {
-                incoming.kind = RecordKind::Write;
-                incoming.head.mode = WriteMode::Clear;
-                incoming.head.slots = blocks
-                    .iter()
-                    .map(|index| Slot {
-                        index: *index,
-                        len: 1,
-                        ..Slot::default()
-                    })
-                    .collect();
-                incoming.places = SlotPlaces::of(&area.map(), &incoming.head.slots)?;
-            }
-
+            let incoming = if blocks.is_empty() {
+                Incoming::forget(area.mirror, None, epoch)
+            } else {
+                Incoming::clearing(area.mirror, &area.map(), blocks, epoch)?
+            };
             let done = Box::new(move |outcome| {
                 let _ = tx.send(outcome);
             });

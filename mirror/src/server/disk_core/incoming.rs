@@ -6,6 +6,7 @@ use crate::format::log::{RecordKind, SKIPPED_MAX};
 use crate::format::places::SlotPlaces;
 use crate::format::{Addr, tag_block_of};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
+use cluster::config::CopyMap;
 use cluster::{BLOCK_SIZE, Epoch, MirrorId};
 use std::ops::Range;
 
@@ -44,6 +45,27 @@ impl Incoming {
             epoch,
             is_syncing: false,
         }
+    }
+
+    /// Creates a write that resets blocks, as if they had never been written. `None` if the map has
+    /// no place for one of them.
+    pub(crate) fn clearing(
+        mirror: MirrorId,
+        map: &CopyMap,
+        blocks: &[u32],
+        epoch: Epoch,
+    ) -> Option<Incoming> {
+        let blank = |index: &u32| Slot {
+            index: *index,
+            len: 1,
+            ..Slot::default()
+        };
+        let mut incoming = Incoming::forget(mirror, None, epoch);
+        incoming.kind = RecordKind::Write;
+        incoming.head.mode = WriteMode::Clear;
+        incoming.head.slots = blocks.iter().map(blank).collect();
+        incoming.places = SlotPlaces::of(map, &incoming.head.slots)?;
+        Some(incoming)
     }
 
     /// Maximum number of blocks that it can take in the log.

@@ -5,6 +5,7 @@ pub(crate) mod clear;
 pub(crate) mod compare;
 pub(crate) mod cross_check;
 pub(crate) mod fingerprints;
+pub(crate) mod foreign;
 pub(crate) mod older;
 pub(crate) mod recovery;
 pub(crate) mod resync;

@@ -34,12 +34,13 @@ use crate::format::log::RecordKind;
 use crate::format::places::SlotPlaces;
 use crate::format::{block_checksum, digest, seal};
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
-use crate::server::disk_core::{DiskCore, Incoming, counter};
+use crate::server::disk_core::{DiskCore, Incoming, MapBug, counter};
 use crate::shell::client::Client;
 use crate::shell::client::sources::sources;
 use crate::shell::disk::{Disk, Outcome};
 use crate::shell::repairs::clear::distrust_free_space;
 use crate::shell::repairs::compare::compare_disks;
+use crate::shell::repairs::foreign::clear_foreign_blocks;
 use crate::shell::server::Copy;
 use crate::shell::server::carriers::{Carriers, on_own_disks};
 use bytes::Bytes;
@@ -74,6 +75,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: b
         super::fingerprints::distrust(client, disk);
         report_behind(client, disk, epoch, since).await;
     }
+    clear_foreign_blocks(client, view, has_old_memory).await;
 
     let copies: Vec<_> = client
         .server
@@ -327,7 +329,9 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
 
     for versions in groups.into_values() {
         for (head, data) in distinct(versions) {
-            let renewed = renew(view.epoch(), head, data, &copy.map, copy.blocks);
+            let wrong_map = planted_map(&copy, &head);
+            let map = wrong_map.as_ref().unwrap_or(&copy.map);
+            let renewed = renew(view.epoch(), head, data, map, copy.blocks);
             let incoming = Incoming {
                 is_syncing: copy.is_syncing(),
                 ..renewed
@@ -339,6 +343,18 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
             }
         }
     }
+}
+
+/// See [`MapBug::KeepsTrimmedSlots`].
+fn planted_map(copy: &Copy, head: &WriteHead) -> Option<CopyMap> {
+    let has_bug = copy
+        .disk
+        .with(|core| core.has_bug(MapBug::KeepsTrimmedSlots));
+    let mut slots = head.slots.iter();
+    if !has_bug || slots.all(|slot| SlotPlaces::can_place(&copy.map, slot)) {
+        return None;
+    }
+    Some(CopyMap::contiguous(copy.pieces().next()?.area().start))
 }
 
 /// Adds the uncertain groups of a copy here to `groups`. Returns false if its disk has failed.

@@ -139,7 +139,7 @@ impl Copy {
     }
 
     /// Reads blocks within the copy, in order.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         blocks: &[u32],
         effort: ReadEffort,

@@ -1,0 +1,190 @@
+//! Clears *foreign* blocks: those that the former user of a place has written.
+//!
+//! A disk from the past has missed the clearing of places that its copies have got since. A disk
+//! from a forgotten time has given their places to others. A resync overwrites such blocks. But a
+//! copy that serves as it is would show their tags to the repair, and report them as lost.
+//!
+//! Invariants:
+//! - Only a region that the disk's own configuration does not have in that place is in doubt. So an
+//!   ordinary start reads nothing.
+//! - The checksums decide, because they cover the mirror and the index. The blocks of one epoch in
+//!   one region have one user, so a few of them speak for all. One intact block acquits them.
+//!
+//! Excludes: the free space of such a disk (`clear`).
+
+use crate::api::{REGION_BLOCKS, Version, WriteGroup};
+use crate::format::block_checksum;
+use crate::server::disk_core::{Incoming, MapBug};
+use crate::shell::client::Client;
+use crate::shell::disk::{Disk, Doubts, Got, Outcome, ReadEffort, config_sync};
+use crate::shell::server::Copy;
+use crate::shell::tasks::parallel;
+use cluster::config::{Config, MemberState};
+use cluster::{BoxFuture, DiskId, Epoch, MirrorId, View};
+use std::collections::BTreeMap;
+
+/// The number of blocks that speak for those of one epoch in one region.
+const SAMPLES: usize = 8;
+
+/// Clears the foreign blocks of the copies here that no resync is going to overwrite. This is a
+/// part of a recovery, so nothing else writes to them.
+pub(crate) async fn clear_foreign_blocks(client: &Client, view: &View, has_old_memory: bool) {
+    let config = &view.config;
+    if client.server.is_offline() {
+        return;
+    }
+
+    for (id, disk) in client.server.disks() {
+        if !config.serves(id) || disk.with(|core| core.has_bug(MapBug::KeepsForeignBlocks)) {
+            continue;
+        }
+
+        let earlier = disk.doubts.lock().clone().filter(|_| !has_old_memory);
+        let doubts = match earlier {
+            Some(mut doubts) => {
+                doubts.retain(|mirror, _| !has_had_resync(config, *mirror, id));
+                doubts
+            }
+            None => find_doubts(config, id, &disk).await,
+        };
+        if let Some(postponed) = clear_disk(client, view, id, doubts).await {
+            *disk.doubts.lock() = Some(postponed);
+        }
+    }
+}
+
+/// Returns the doubts that are left; `None` if the disk has failed, or the epoch has ended.
+async fn clear_disk(client: &Client, view: &View, id: DiskId, doubts: Doubts) -> Option<Doubts> {
+    let mut postponed = Doubts::new();
+    if doubts.is_empty() {
+        return Some(postponed);
+    }
+
+    for (mirror, disk, copy) in client.server.copies() {
+        let Some(regions) = doubts.get(&mirror).filter(|_| disk == id) else {
+            continue;
+        };
+
+        // All nodes wait for this recovery, so it leaves to a resync what it can. The doubt stays,
+        // because the copy may take over before that has ended.
+        let mut sources = view.config.in_sync_disks(mirror).into_iter();
+        if copy.is_syncing() && sources.any(|source| view.config.serves(source)) {
+            postponed.insert(mirror, regions.clone());
+            continue;
+        }
+
+        for region in regions.numbers() {
+            clear_region(client, view.epoch(), mirror, &copy, region).await?;
+        }
+    }
+    Some(postponed)
+}
+
+/// Whether a copy that was outdated has become current, and not by a revert.
+fn has_had_resync(config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
+    let mut copies = config
+        .mirrors
+        .get(&mirror)
+        .into_iter()
+        .flat_map(|info| &info.members);
+    let is_current = copies.any(|copy| copy.disk == disk && copy.state == MemberState::InSync);
+    is_current && !config.safeguards.suspect.contains_key(&mirror)
+}
+
+/// Compares the maps of a newly opened disk with those that it has carried.
+async fn find_doubts(config: &Config, id: DiskId, disk: &Disk) -> Doubts {
+    let cleared = disk.with(|core| core.label().cleared);
+    let lacks_clearings = cleared < config.cleared_on(id);
+
+    // A daemon that has died since the rollback may have stored a later configuration.
+    let carried = config_sync::at_start(disk).await;
+    let carried = carried.filter(|carried| carried.cleared_on(id) <= cleared);
+
+    let mut doubts = Doubts::new();
+    for (mirror, info) in &config.mirrors {
+        let Some(copy) = info.members.iter().find(|copy| copy.disk == id) else {
+            continue;
+        };
+        // Other maps in a forgotten time make all mirrors suspect.
+        if !lacks_clearings && !config.safeguards.suspect.contains_key(mirror) {
+            continue;
+        }
+
+        let then = carried.and_then(|carried| carried.mirrors.get(mirror));
+        let then = then.and_then(|info| info.members.iter().find(|copy| copy.disk == id));
+        let is_new_place = |region: &u32| {
+            let first = region * REGION_BLOCKS;
+            then.is_none_or(|then| then.map.addr(first) != copy.map.addr(first))
+        };
+        let backed = copy.map.backed(info.blocks);
+        let new = backed.numbers().filter(is_new_place);
+        doubts.insert(*mirror, new.map(|region| region..region + 1).collect());
+    }
+    doubts
+}
+
+async fn clear_region(
+    client: &Client,
+    epoch: Epoch,
+    mirror: MirrorId,
+    copy: &Copy,
+    region: u32,
+) -> Option<()> {
+    let first = region * REGION_BLOCKS;
+    let count = copy.region_end(first) - first;
+    if copy.is_unchanged(first, count, Epoch(0)) {
+        return Some(());
+    }
+
+    let mut by_epoch = BTreeMap::<Epoch, Vec<u32>>::new();
+    for (entry, index) in copy.tags(first, count).await.ok()?.into_iter().zip(first..) {
+        if let Some(entry) = entry.filter(|entry| entry.version != Version(0)) {
+            by_epoch
+                .entry(entry.version.epoch())
+                .or_default()
+                .push(index);
+        }
+    }
+
+    let mut foreign = Vec::new();
+    for blocks in by_epoch.into_values() {
+        if are_foreign(mirror, copy, &blocks).await? {
+            foreign.extend(blocks);
+        }
+    }
+    if foreign.is_empty() {
+        return Some(());
+    }
+
+    tracing::info!(
+        "{mirror}: clearing {} blocks that a former copy has left in region {region}",
+        foreign.len()
+    );
+    foreign.sort_unstable();
+    let mut writes: Vec<BoxFuture<'_, Outcome>> = Vec::new();
+    for blocks in foreign.chunks(WriteGroup::BLOCKS_MAX) {
+        let clearing = Incoming::clearing(mirror, &copy.map, blocks, epoch)?;
+        writes.push(Box::pin(client.server.write_copy(&copy.disk, clearing)));
+    }
+    let outcomes = parallel(usize::MAX, writes).await;
+    let is_written = |outcome: &Outcome| *outcome == Outcome::Written;
+    outcomes.iter().all(is_written).then_some(())
+}
+
+/// Whether the disk can read some of these blocks, and none has the checksum of its place.
+async fn are_foreign(mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<bool> {
+    let distance = blocks.len().div_ceil(SAMPLES);
+    let mut has_mismatch = false;
+    for &index in blocks.iter().step_by(distance) {
+        let mut read = copy.read(&[index], ReadEffort::Sparing).await.ok()?;
+        if let Some(Ok(Got::Block(entry, data))) = read.pop() {
+            let contents = data.as_deref();
+            let own = block_checksum(mirror, index, entry.version, &entry.tag, contents);
+            if own == entry.checksum {
+                return Some(false);
+            }
+            has_mismatch = true;
+        }
+    }
+    Some(has_mismatch)
+}
