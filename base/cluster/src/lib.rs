@@ -25,6 +25,7 @@ pub mod member_list;
 pub mod node;
 pub mod numbering;
 pub mod planner;
+pub mod planted;
 pub mod prng;
 pub mod shell;
 mod sorted;

@@ -18,6 +18,7 @@ use super::{
     PlanStep, REGION, RegionSet, Regions, Runs, free_space_on, refuse,
 };
 use crate::ids::{BlockNo, DiskId, Epoch, FsId, MirrorId, REGION_BLOCKS, Revision};
+use crate::planted::{self, Bug};
 
 impl MirrorInfo {
     /// The map of a copy that shows which regions are backed.
@@ -145,7 +146,11 @@ impl Config {
         self.epoch = self.epoch.next();
         for (id, own) in gone.iter() {
             let staying = &self.mirrors[&id].backed() - own;
-            for disk in self.in_sync_disks(id) {
+            let mut disks = self.in_sync_disks(id);
+            if planted::is(Bug::TrimsAbsentCopies) {
+                disks.extend(&absent.disks);
+            }
+            for disk in disks {
                 self.narrow_copy(id, disk, &staying);
             }
             if !absent.nodes.is_empty() {
@@ -185,7 +190,7 @@ impl Config {
     pub(crate) fn takes_refills(&self, id: MirrorId) -> bool {
         let is_cleared = |copy: &Member| {
             let mut waste = self.disks[&copy.disk].waste.iter();
-            waste.all(|area| area.mirror != id)
+            waste.all(|area| area.mirror != id) || planted::is(Bug::RefillsBesideWaste)
         };
         self.level >= Level::GUARDS
             && self.has_all_copies(id)

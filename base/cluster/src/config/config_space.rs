@@ -6,6 +6,7 @@
 
 use super::{Applied, Config, Level, PlanStep, Runs, refuse};
 use crate::ids::DiskId;
+use crate::planted::{self, Bug};
 
 /// The bytes on a disk of the formats 1 and 2, and on the smallest one.
 const CONFIG_SPACE_MIN: u64 = 12 << 10;
@@ -35,6 +36,9 @@ impl MapSpace {
     }
 
     fn runs_within(self, usable_bytes: u64) -> usize {
+        if planted::is(Bug::IgnoresConfigSpace) {
+            return usize::MAX;
+        }
         (usable_bytes.saturating_sub(self.claimed_bytes) / RUN_BYTES) as usize
     }
 

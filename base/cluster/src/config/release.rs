@@ -12,6 +12,7 @@
 use super::{Absentees, Applied, Config, Level, refuse};
 use crate::VecSet;
 use crate::ids::{FsId, MirrorId, Revision};
+use crate::planted::{self, Bug};
 
 impl Config {
     /// The mirrors that a file system can give back if they are empty. Every copy must be able to
@@ -142,7 +143,9 @@ impl Config {
         }
 
         for id in &gone {
-            self.keep_older_copies(*id);
+            if !planted::is(Bug::ReleasesAbsentCopies) {
+                self.keep_older_copies(*id);
+            }
         }
         self.discard(gone);
         self.revise();

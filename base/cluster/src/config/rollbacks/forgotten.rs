@@ -10,6 +10,7 @@
 use super::{FIRST_EPOCH, HeldCopy};
 use crate::config::{Config, Member, UsedNumbers};
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
+use crate::planted::{self, Bug};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,7 @@ impl Config {
         }
 
         let mut used = UsedNumbers::of(carried);
-        if self.has_other_maps_than(carried) {
+        if self.has_other_maps_than(carried) && !planted::is(Bug::IgnoresForgottenMaps) {
             used.next_mirror = used.next_mirror.max(self.next.mirror + GROWTH_MARGIN);
         }
         Some(ForgottenTime {
@@ -85,7 +86,9 @@ impl Config {
     fn current_in(&self, other: &Config, mirror: MirrorId) -> VecSet<DiskId> {
         let id = |config: &Config, disk: DiskId| {
             let mut copies = config.members_of(mirror).iter();
-            Some(copies.find(|copy| copy.disk == disk)?.map.id())
+            let map = &copies.find(|copy| copy.disk == disk)?.map;
+            let places = planted::is(Bug::KnowsCopiesByMaps).then(|| map.clone());
+            Some((map.id(), places))
         };
         let disks = other.in_sync_disks(mirror).into_iter();
         disks

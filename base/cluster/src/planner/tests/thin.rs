@@ -2,9 +2,12 @@
 
 use super::*;
 use crate::config::{Absentees, RegionSet};
+use crate::planted::{self, Bug};
 
 /// The space for the configuration on a large disk.
 const CONFIG_SPACE: u64 = 3840 << 10;
+/// The same on a disk of the formats 1 and 2.
+const OLD_CONFIG_SPACE: u64 = 12 << 10;
 
 fn report_space(config: &mut Config, bytes: u64) {
     for disk in Vec::from_iter(config.disks.keys().copied()) {
@@ -127,9 +130,28 @@ fn growth_goes_on_beside_a_dead_disk() {
     assert!(fill(&mut config) >= promised);
 }
 
+/// A pool that was full, on disks with little space for the configuration.
+fn trimmed_on_old_disks() -> Config {
+    let mut config = pooled(&[8000; 3]);
+    report_space(&mut config, OLD_CONFIG_SPACE);
+    fill(&mut config);
+    let used = sample(&backed(&config), &mut Rng::new(1), 15);
+    trim_all_but(&mut config, &used);
+    config
+}
+
+#[test]
+fn unlimited_maps_outgrow_old_disks() {
+    planted::plant(Some(Bug::IgnoresConfigSpace));
+    let unlimited = trimmed_on_old_disks();
+    planted::plant(None);
+    assert!(!cfg!(debug_assertions) || encoded_bytes(&unlimited) > OLD_CONFIG_SPACE);
+    assert!(encoded_bytes(&trimmed_on_old_disks()) <= OLD_CONFIG_SPACE / 2);
+}
+
 #[test]
 fn small_disks_keep_space_for_healing() {
-    let bytes = 12 << 10;
+    let bytes = OLD_CONFIG_SPACE;
     let mut config = pooled(&[8000; 3]);
     report_space(&mut config, bytes);
     fill(&mut config);
@@ -186,14 +208,22 @@ fn a_year_leaves_few_mirrors_and_runs() {
 
     let mut rng = Rng::new(1);
     let mut used = RegionSet::default();
-    for day in 0..365 {
+    let mut most_bytes = 0;
+    let mut most_mirrors = 0;
+    for _ in 0..365 {
         while config.size_of(FS) < used.blocks() + capacity / 5 {
             assert!(grow(&mut config, FS));
         }
         let survivors = sample(&(&backed(&config) - &used), &mut rng, 1);
         used = &(&used - &sample(&used, &mut rng, 1)) | &survivors;
-        assert!(encoded_bytes(&config) <= 12 * (32 << 10), "day {day}");
-        assert!(config.mirrors.len() <= 2 * full.mirrors.len(), "day {day}");
+        most_mirrors = most_mirrors.max(config.mirrors.len());
+        most_bytes = most_bytes.max(encoded_bytes(&config));
         trim_all_but(&mut config, &used);
+        most_bytes = most_bytes.max(encoded_bytes(&config));
     }
+
+    let of_full_pool = full.mirrors.len();
+    println!("{most_mirrors} mirrors, {of_full_pool} in a full pool; {most_bytes} bytes for 12 TB");
+    assert!(most_bytes <= 12 * (32 << 10));
+    assert!(most_mirrors <= 2 * of_full_pool);
 }
