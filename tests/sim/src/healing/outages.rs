@@ -2,8 +2,8 @@
 //! The other modes rarely get that far, because their absences are short and their pools empty.
 //!
 //! The rules:
-//! - A program gets the space that `df` has shown, unless a node fails meanwhile, or a trim leaves
-//!   places to an absent one.
+//! - A program gets the space that `df` has shown, unless a node fails meanwhile. If a trim leaves
+//!   places to an absent one meanwhile, it gets what `df` shows afterwards.
 //! - Each call ends once the nodes are back, and each synced file survives.
 
 use crate::stack::disk_of;
@@ -118,7 +118,11 @@ async fn fill_pool(world: &mut World, writer: &Writer) -> Result<(), String> {
     match filled {
         Ok(Ok(())) => Ok(()),
         Ok(Err(FsError::NoSpace | FsError::Disk(sld::DiskError::NoSpace))) if may_have_shrunk => {
-            Ok(())
+            world.cover("pool has shrunk in a fill");
+            if has_fault {
+                return Ok(());
+            }
+            Box::pin(fill_pool(world, writer)).await
         }
         Ok(Err(error)) => Err(format!("df has offered over {bytes} bytes: {error}")),
         Err(_) => Err("a program that fills the pool does not end".into()),
