@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 40] = [
+const FIXED: [(&str, u64, [u64; 3]); 41] = [
     ("", 1, [4, 4, 60]),
     // This seed has rotating disks.
     ("--steps 40", 6, [0, 1, 1]),
@@ -57,6 +57,8 @@ const FIXED: [(&str, u64, [u64; 3]); 40] = [
     ("--mode healing --steps 10 --nodes 5", 1, [0, 1, 100]),
     ("--mode trims --steps 6", 1, [1, 3, 200]),
     ("--mode trims --steps 6 --nodes 5", 1001, [0, 0, 40]),
+    // Five consecutive seeds play all stories.
+    ("--mode old-maps", 1, [0, 5, 100]),
     ("--mode system-disks --steps 3", 1, [1, 4, 100]),
     ("--mode system-disks --steps 3 --nodes 5", 1001, [0, 0, 20]),
     ("--mode linear", 1, [2, 2, 30]),
@@ -96,7 +98,7 @@ const FRESH: [(&str, u64, [u64; 3]); 2] = [
 ];
 
 /// These take long.
-const LONG: [&str; 19] = [
+const LONG: [&str; 20] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -116,6 +118,7 @@ const LONG: [&str; 19] = [
     "--sectors config",
     "--sectors front",
     "--costs --nodes 100",
+    "--costs-of-maps",
 ];
 
 /// A run of the simulator.

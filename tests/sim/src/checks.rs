@@ -176,7 +176,7 @@ impl World {
 
     /// Checks that all copies of each block are equal and undamaged, and that no disk skipped a
     /// write for an unknown reason.
-    async fn check_copies(&mut self) -> Result<(), String> {
+    pub(super) async fn check_copies(&mut self) -> Result<(), String> {
         let Some(view) = self.view(0) else {
             return Ok(());
         };
@@ -207,12 +207,9 @@ impl World {
                         continue;
                     };
 
-                    let is_excused = |at: usize| {
-                        let block = cluster::BlockNo::new(*id, from + at as u32);
-                        self.may_have_foreign_blocks && view.config.lost_blocks.may_contain(block)
-                    };
-                    let differs = |at: usize| copy[at] != known[at] || copy[at].is_none();
-                    if let Some(at) = (0..copy.len()).find(|at| differs(*at) && !is_excused(*at)) {
+                    if let Some(at) =
+                        (0..copy.len()).find(|i| copy[*i] != known[*i] || copy[*i].is_none())
+                    {
                         let block = from as usize + at;
                         let a = &known[at];
                         let b = &copy[at];

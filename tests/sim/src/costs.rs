@@ -1,6 +1,8 @@
 //! Counts the messages and flushes of one workload, so that clusters of different sizes can be
 //! compared.
 
+pub mod maps;
+
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
 use cluster::Channel;

@@ -72,6 +72,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
+use trims::old_maps::Story;
 use world::{World, WorldOptions};
 
 /// The faults in a run.
@@ -146,6 +147,9 @@ pub enum Mode {
     /// Regions go back to the pool and return, while the power fails and nodes are away. Each
     /// synced file must survive.
     Trims,
+    /// Disks return with other maps than the configuration has. The files that they have must
+    /// return with them. The seed chooses the story.
+    OldMaps,
 }
 
 /// A bug that is planted on purpose.
@@ -268,6 +272,26 @@ pub enum Planted {
     TrimmedLeases,
     /// A node that returns does not notice that regions have gone back to the pool.
     UnseenTrims,
+    /// Fresh contents with neighbouring indexes share one write, also across a region's border.
+    JoinedRegions,
+    /// One read of tags covers a range of indexes, also across a region's border.
+    TagsAcrossBorders,
+    /// The clearing of a trimmed region forgets all uncertain groups of its mirror.
+    ForgottenGroups,
+    /// A recovery writes the slots of a trimmed region.
+    TrimmedSlots,
+    /// A refill does not wait for the clearing of its mirror's waste.
+    HastyRefills,
+    /// A copy with another map in a forgotten time counts as another copy.
+    ComparedMaps,
+    /// Other maps in a forgotten time ask for no repair.
+    IgnoredMaps,
+    /// A trim takes its regions from the absent copies too.
+    TrimmedAbsentees,
+    /// A release keeps no absent copy.
+    ReleasedAbsentees,
+    /// A rolled-back copy serves the blocks of the former users of its places.
+    ForeignBlocks,
 }
 
 impl Planted {
@@ -281,6 +305,35 @@ impl Planted {
         match self {
             Planted::UnmarkedRecords => Some(mirror::MapBug::UnmarkedRecords),
             Planted::FingerprintsAcrossBorders => Some(mirror::MapBug::FingerprintsAcrossBorders),
+            Planted::JoinedRegions => Some(mirror::MapBug::JoinsByIndex),
+            Planted::TagsAcrossBorders => Some(mirror::MapBug::TagsAcrossBorders),
+            Planted::ForgottenGroups => Some(mirror::MapBug::ForgetsLiveGroups),
+            Planted::TrimmedSlots => Some(mirror::MapBug::KeepsTrimmedSlots),
+            Planted::ForeignBlocks => Some(mirror::MapBug::KeepsForeignBlocks),
+            _ => None,
+        }
+    }
+
+    fn bug_of_config(self) -> Option<cluster::planted::Bug> {
+        use cluster::planted::Bug;
+        match self {
+            Planted::HastyRefills => Some(Bug::RefillsBesideWaste),
+            Planted::ComparedMaps => Some(Bug::KnowsCopiesByMaps),
+            Planted::IgnoredMaps => Some(Bug::IgnoresForgottenMaps),
+            Planted::TrimmedAbsentees => Some(Bug::TrimsAbsentCopies),
+            Planted::ReleasedAbsentees => Some(Bug::ReleasesAbsentCopies),
+            _ => None,
+        }
+    }
+
+    /// The story of the mode `old-maps` that finds the bug.
+    fn story(self) -> Option<Story> {
+        match self {
+            Planted::ComparedMaps => Some(Story::ForgottenRefills),
+            Planted::IgnoredMaps => Some(Story::ForgottenSoleDisk),
+            Planted::TrimmedAbsentees => Some(Story::TrimmingImage),
+            Planted::ReleasedAbsentees => Some(Story::LostPartner),
+            Planted::ForeignBlocks => Some(Story::ReusedPlaces),
             _ => None,
         }
     }
@@ -336,7 +389,10 @@ impl Planted {
             Planted::HastyRemovals => Mode::Successors,
             Planted::HastyTruncations => Mode::RandomPrograms,
             Planted::BlankDamage => Mode::Sectors,
-            Planted::TrimmedLeases | Planted::UnseenTrims => Mode::Trims,
+            Planted::TrimmedLeases | Planted::UnseenTrims | Planted::HastyRefills => Mode::Trims,
+            Planted::JoinedRegions | Planted::TagsAcrossBorders => Mode::Trims,
+            Planted::ForgottenGroups | Planted::TrimmedSlots => Mode::Trims,
+            _ if self.story().is_some() => Mode::OldMaps,
             _ => mode,
         };
 
@@ -351,7 +407,7 @@ impl Planted {
             Mode::Deaths | Mode::SystemDisks => 3,
             Mode::RandomPrograms => 16,
             Mode::Healing | Mode::Trims => 8,
-            Mode::Reverts | Mode::Sectors | Mode::ColdStarts => 1,
+            Mode::Reverts | Mode::Sectors | Mode::ColdStarts | Mode::OldMaps => 1,
             Mode::Concurrent
             | Mode::Linear
             | Mode::Lasting
@@ -363,6 +419,8 @@ impl Planted {
         // These seeds have fronts, also in the run without the bug.
         let seed = if self.needs_fronts() {
             65 * seed + 10
+        } else if let Some(story) = self.story() {
+            story.seed(seed)
         } else if self.map_bug().is_some() {
             // These have scattered mirrors of several regions.
             16 * seed
@@ -374,7 +432,7 @@ impl Planted {
         let pooled = self == Planted::FalsePromises
             || matches!(
                 mode,
-                Mode::Services | Mode::Troupes | Mode::Healing | Mode::Trims
+                Mode::Services | Mode::Troupes | Mode::Healing | Mode::Trims | Mode::OldMaps
             );
         Plan {
             seed,
@@ -480,7 +538,7 @@ fn has_large_mirrors(plan: &Plan) -> bool {
 fn has_trims(plan: &Plan) -> bool {
     let suits = plan.pooled && plan.planted.is_none();
     match plan.mode {
-        Mode::Trims => true,
+        Mode::Trims | Mode::OldMaps => true,
         Mode::Rollbacks => suits && plan.seed % 5 == 2,
         Mode::Reverts => suits && plan.seed.is_multiple_of(10),
         _ => false,
@@ -492,6 +550,7 @@ fn has_trims(plan: &Plan) -> bool {
 /// # Errors
 /// If a check fails. The message describes the problem.
 pub fn run(plan: &Plan) -> Result<Report, String> {
+    cluster::planted::plant(plan.planted.and_then(Planted::bug_of_config));
     if plan.mode == Mode::Sectors {
         return sectors::run_plan(plan);
     }
@@ -527,6 +586,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::Healing
                 | Mode::ColdStarts
                 | Mode::Trims
+                | Mode::OldMaps
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::FLOOR;
@@ -555,6 +615,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             Mode::Queues => queues::shape(&mut options),
             Mode::Reverts => reverts::shape(&mut options, has_trims(plan)),
             Mode::ColdStarts => cold_starts::shape(&mut options),
+            Mode::OldMaps => trims::old_maps::shape(&mut options),
             _ => {}
         }
         if has_trims(plan) {
@@ -567,7 +628,10 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         }
         // One run in eleven has classes of disks.
         world.has_classes = plan.seed % 11 == 3 && plan.planted.is_none();
-        let result = drive(&mut world, plan).await;
+        let mut result = drive(&mut world, plan).await;
+        if result.is_ok() && has_trims(plan) && !world.has_lost_root {
+            result = trims::stopped::check(&mut world).await;
+        }
         // A copy that the healing has given up explains whatever has failed later.
         let violation = world.taps.lock().healing.violation.clone();
         let violation = violation.or_else(|| world.taps.lock().trims.violation.clone());
@@ -644,6 +708,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Sectors => unreachable!("each cell makes a cluster of its own"),
         Mode::Healing => healing::outages::run(world, plan.steps).await?,
         Mode::Trims => trims::run(world, plan.steps, faults).await?,
+        Mode::OldMaps => trims::old_maps::run(world, plan.seed).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

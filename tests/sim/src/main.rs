@@ -2,6 +2,7 @@
 //! `sim --planted` proves that planted bugs are found.
 
 use clap::{Parser, ValueEnum};
+use sim::costs::maps::{self, Pool};
 use sim::sectors::{Cell, SectorSweep, Tally};
 use sim::sweep::Before;
 use sim::{Faults, Mode, Plan, Planted, Report, crash_point, run};
@@ -69,6 +70,9 @@ struct Args {
     /// Compare the messages and flushes of file operations on three nodes and on `--nodes` nodes.
     #[arg(long)]
     costs: bool,
+    /// Compare the counts of streams, overwrites and `fsync` on whole copies and on scattered ones.
+    #[arg(long)]
+    costs_of_maps: bool,
     /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
@@ -411,6 +415,31 @@ fn costs(nodes: usize) -> Result<(), String> {
     }
 }
 
+/// The maps may raise a count by this much.
+const MAPS_PERCENT_MAX: f64 = 3.0;
+
+fn costs_of_maps() -> Result<(), String> {
+    let mut has_grown = false;
+    for is_aged in [false, true] {
+        let [plain, mapped] = [false, true].map(|has_maps| maps::run(Pool { is_aged, has_maps }));
+        let pool = if is_aged { "aged" } else { "new" };
+        for (plain, mapped) in plain?.into_iter().zip(mapped?) {
+            for ((what, before), (_, after)) in plain.counts().into_iter().zip(mapped.counts()) {
+                let percent = 100.0 * (after as f64 - before as f64) / before.max(1) as f64;
+                let job = plain.job;
+                println!("{pool} pool, {job}: {after} {what} for {before} ({percent:+.1} %)");
+                has_grown |= percent > MAPS_PERCENT_MAX;
+            }
+        }
+    }
+
+    if has_grown {
+        Err("the maps cost too much".into())
+    } else {
+        Ok(())
+    }
+}
+
 /// Shows the virtual time of the run.
 struct VirtualTime;
 
@@ -458,6 +487,10 @@ fn main() -> ExitCode {
         planted(&args)
     } else if args.costs {
         costs(args.nodes.max(3))
+            .inspect_err(|what| println!("FAILED: {what}"))
+            .is_ok()
+    } else if args.costs_of_maps {
+        costs_of_maps()
             .inspect_err(|what| println!("FAILED: {what}"))
             .is_ok()
     } else if let Some(filter) = &args.sectors {

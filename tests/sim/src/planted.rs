@@ -142,6 +142,9 @@ impl Planted {
                 Err(NEEDS_ASSERTIONS)
             }
             None if self.map_bug().is_some() && !cfg!(debug_assertions) => Err(NEEDS_ASSERTIONS),
+            None if self.bug_of_config().is_some() && !cfg!(debug_assertions) => {
+                Err(NEEDS_ASSERTIONS)
+            }
             _ => Ok(()),
         }
     }

@@ -190,12 +190,17 @@ impl<'a> Round<'a> {
 
         self.come_back().await?;
         let accounts = self.end_clients().await?;
+        if self.is_partial && self.has_trims {
+            // The root directory may have grown into a mirror that has reverted. It then gives
+            // `EIO` until its repair.
+            self.until_repaired().await?;
+        }
         for node in 0..self.world.len() {
             self.write_anew(node).await?;
         }
         self.acknowledge().await?;
         self.collect().await?;
-        if let Some(mut files) = self.spread("after").await? {
+        if let Some(mut files) = self.spread().await? {
             trims::disturb(self.world, &mut files).await?;
         }
 
@@ -261,12 +266,13 @@ impl<'a> Round<'a> {
     }
 
     /// Spreads files over many regions, if the run has trims.
-    async fn spread(&mut self, when: &str) -> Result<Option<trims::Files>, String> {
+    async fn spread(&mut self) -> Result<Option<trims::Files>, String> {
         if !self.has_trims {
             return Ok(None);
         }
-        let dir = format!("{}-spread-{when}", self.name);
-        trims::Files::spread_apart(self.world, &dir).await.map(Some)
+        let mut files = trims::Files::default();
+        files.spread_from_all(self.world).await?;
+        Ok(Some(files))
     }
 
     fn start_clients(&mut self, nodes: &[usize]) -> Result<(), String> {
@@ -447,7 +453,7 @@ impl<'a> Round<'a> {
             self.write_tree().await?;
         }
         self.kept = self.served.clone();
-        let spread = self.spread("before").await?;
+        let spread = self.spread().await?;
         self.set_aside(stale).await?;
         if let Some(mut files) = spread {
             trims::disturb(self.world, &mut files).await?;
@@ -481,7 +487,7 @@ impl<'a> Round<'a> {
         self.is_partial = reverting < config.mirrors.len();
         if reverting == 0 {
             // A resync has ended in time, so this is an ordinary failure.
-            return super::disks::replace(self.world, owner).await;
+            return self.replace_dead_disk(owner, disk).await;
         }
 
         self.cover("disk given up")?;
@@ -499,6 +505,25 @@ impl<'a> Round<'a> {
         }
         let new = self.world.new_device().await?;
         self.world.bay(owner).put(new);
+        Ok(())
+    }
+
+    /// Runs `disk replace` on a running node.
+    async fn replace_dead_disk(&mut self, owner: usize, old: DiskId) -> Result<(), String> {
+        self.world.cover("disk replaced");
+        self.world.has_moved = true;
+        let node = self.world.node(owner).ok_or("a node is down")?;
+        let dead = self.world.bay(owner).take(|_| true);
+        let new = self.world.new_device().await?;
+        self.world.bay(owner).put(new.clone());
+        let is_added = |_: &World| new.id(&node.config()).is_some();
+        self.world.until("the new disk is added", is_added).await?;
+
+        let replaced = within("a replacement", node.disks.replace_disk(old, &new.uuid)).await?;
+        replaced.map_err(|failure| failure.message)?;
+        for device in dead {
+            node.disks.close_device(&device.uuid).await;
+        }
         Ok(())
     }
 
@@ -593,8 +618,8 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Waits for the repair and all copies, and runs `losses ack`.
-    async fn acknowledge(&self) -> Result<(), String> {
+    /// Waits for the repair and all copies.
+    async fn until_repaired(&self) -> Result<(), String> {
         let is_whole = |world: &World| {
             let is_repaired = world.view(0).is_some_and(|view| {
                 let serves = view.member && view.recovered == Layer::Fs;
@@ -602,8 +627,12 @@ impl<'a> Round<'a> {
             });
             is_repaired && world.in_sync()
         };
-        self.world.until("the repair has ended", is_whole).await?;
+        self.world.until("the repair has ended", is_whole).await
+    }
 
+    /// Runs `losses ack` after the repair.
+    async fn acknowledge(&self) -> Result<(), String> {
+        self.until_repaired().await?;
         let node = self.world.node(0).ok_or("n1 is down")?;
         let acknowledged = within("an acknowledgement", node.damage.acknowledge_losses()).await?;
         acknowledged.map(drop).map_err(|failure| failure.message)

@@ -340,7 +340,6 @@ impl Round<'_> {
     async fn judge(&mut self, promise: &Promise, has_split: bool) -> Result<(), String> {
         let config = self.world.config().ok_or("no node is up")?;
         let has_reverted = config.has_unacknowledged_loss(self.world.fs);
-        self.world.may_have_foreign_blocks |= has_reverted && self.spread.is_some();
         if promise.is_lossless && (has_reverted || has_split) {
             return Err("one restored machine has cost data, beside current copies".into());
         }

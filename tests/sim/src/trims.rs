@@ -6,15 +6,19 @@
 //! - A node that returns has saved its unwritten file, or reports the loss.
 //! - A trim in a quiet cluster leaves hardly a region that is empty.
 
+pub(crate) mod old_maps;
+pub(crate) mod stopped;
 pub(crate) mod watch;
 
 use crate::snapshots::within;
 use crate::stack::disk_of;
 use crate::world::{FS_NAME, World, WorldOptions};
 use cluster::config::Absentees;
+use cluster::{BLOCK_SIZE, BlockNo};
 use fs::ops::data::{Allocate, At, Payload};
 use fs::{Caller, FileSystem, Ino, NewNode};
-use mirror::REGION_BLOCKS;
+use mirror::testing::Fault;
+use mirror::{Kind, REGION_BLOCKS};
 use sld::{Disk, Extent, PulsarDisk, Use};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +31,10 @@ const LARGE_BYTES: u64 = 1 << 20;
 const WRITTEN_BYTES: usize = 20_000;
 /// The most files that one node spreads at a time.
 const SPREAD_MAX: u64 = 8;
+/// The size of a write across the border of a region.
+const STREAM_BYTES: usize = 128 << 10;
+/// The delay of each call of a disk that clears slowly.
+const DISK_DELAY: Duration = Duration::from_millis(10);
 /// After this time `fs trim` does without a node that is down.
 const ABSENCE: Duration = Duration::from_secs(70);
 
@@ -69,10 +77,8 @@ async fn save(fs: Arc<FileSystem>, dir: Ino, number: u64) -> fs::Result<File> {
 }
 
 /// The synced files that a run has spread.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Files {
-    /// Their directory, unless that is the root.
-    dir: Option<Ino>,
     synced: Vec<File>,
 }
 
@@ -98,7 +104,7 @@ impl Files {
         let fs = mount_of(world, node)?;
         let running = world.node(node).ok_or("a node is down")?;
         let disk = disk_of(&running).ok_or("no file system")?;
-        let dir = self.dir.unwrap_or(fs.root());
+        let dir = fs.root();
         let mut held = Vec::new();
         for _ in 0..=world.rng.below(SPREAD_MAX) {
             let saved = within("a save", save(fs.clone(), dir, world.rng.next_u64())).await?;
@@ -113,36 +119,19 @@ impl Files {
         Ok(())
     }
 
-    /// Spreads files from each running node, in a new directory. The root then does not grow, so a
-    /// revert of only some mirrors cannot damage it.
-    pub(crate) async fn spread_apart(world: &mut World, name: &str) -> Result<Files, String> {
-        let node = any_running(world)?;
-        let fs = mount_of(world, node)?;
-        let caller = Caller::default();
-        let made = fs.make(
-            &caller,
-            fs.root(),
-            name.as_bytes(),
-            NewNode::Directory,
-            0o755,
-        );
-        let made = within("a mkdir", made).await?;
-        let mut files = Files {
-            dir: Some(made.map_err(|e| format!("a mkdir fails: {e}"))?.ino),
-            synced: Vec::new(),
-        };
-
+    /// Spreads files from each running node.
+    pub(crate) async fn spread_from_all(&mut self, world: &mut World) -> Result<(), String> {
         for node in world.up() {
-            files.spread(world, node).await?;
+            self.spread(world, node).await?;
         }
-        Ok(files)
+        Ok(())
     }
 
     /// Removes two thirds of the files.
     async fn prune(&mut self, world: &mut World, node: usize) -> Result<(), String> {
         let fs = mount_of(world, node)?;
         let going = Vec::from_iter(self.synced.extract_if(.., |_| world.rng.percent(66)));
-        let dir = self.dir.unwrap_or(fs.root());
+        let dir = fs.root();
         let removal = async {
             for file in going {
                 let name = format!("spread-{}", file.number);
@@ -276,6 +265,106 @@ async fn fail_in_trim(world: &mut World, files: &mut Files) -> Result<(), String
     start_all(world).await
 }
 
+/// Starts a trim, and waits until the disks are clearing its regions. They do that slowly.
+async fn start_slow_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
+    files.spread_from_all(world).await?;
+    let node = any_running(world)?;
+    files.prune(world, node).await?;
+
+    for disk in (0..world.len()).flat_map(|node| world.bay(node).halves()) {
+        disk.inject(Fault::Slow(DISK_DELAY));
+    }
+    trim(world, node).await?;
+    world.settled().await
+}
+
+fn end_slowness(world: &World) {
+    for disk in (0..world.len()).flat_map(|node| world.bay(node).halves()) {
+        disk.clear_faults();
+    }
+}
+
+/// The file system needs its regions again before they are cleared.
+async fn grow_while_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
+    start_slow_clearing(world, files).await?;
+    world.cover("growth beside waste");
+    world.extend().await?;
+    end_slowness(world);
+    world.settled().await
+}
+
+/// A node's writes reach only some copies while the disks clear. Then it dies, and only the
+/// uncertain groups can make the copies agree.
+async fn die_while_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
+    start_slow_clearing(world, files).await?;
+    let writer = any_running(world)?;
+    if !world.is_spare(writer, None) {
+        end_slowness(world);
+        return Ok(());
+    }
+
+    // Each file gets the contents that it has, so that it may end with either version.
+    let fs = mount_of(world, writer)?;
+    for File { number, ino } in &files.synced {
+        let bytes = contents(*number);
+        let write = fs.write(*ino, At::Offset(0), Payload::new(0, &bytes), false);
+        let written = within("an overwrite", write).await?;
+        written.map_err(|e| format!("an overwrite fails: {e}"))?;
+    }
+
+    world.cover("death beside a clearing");
+    world.cut_one_way(writer, (writer + 1) % world.len());
+    let sync = tokio::spawn(async move { fs.sync().await });
+    sleep(Duration::from_millis(world.rng.below(1000))).await;
+    sync.abort();
+    world.power_off(writer);
+    end_slowness(world);
+    start_all(world).await?;
+    world.check_copies().await
+}
+
+/// Writes a file whose blocks continue from the end of one region into the next.
+async fn write_across_border(world: &mut World, files: &mut Files) -> Result<(), String> {
+    let node = any_running(world)?;
+    let fs = mount_of(world, node)?;
+    let number = world.rng.next_u64();
+    let work = async {
+        let file = write(&fs, fs.root(), number).await?;
+        // The reserved blocks cost little, and so the data can lie anywhere in a region.
+        let region_bytes = u64::from(REGION_BLOCKS) * BLOCK_SIZE as u64;
+        let bytes = vec![number as u8; STREAM_BYTES];
+        fs.allocate(file.ino, Allocate::Reserve, 0, 3 * region_bytes, false)
+            .await?;
+        fs.sync().await?;
+        for offset in borders_within(&fs, file.ino).await? {
+            let at = At::Offset(offset - STREAM_BYTES as u64 / 2);
+            fs.write(file.ino, at, Payload::new(0, &bytes), false)
+                .await?;
+            world.cover("write across a border");
+        }
+        fs.sync().await.map(|()| file)
+    };
+    let written = within("a stream", work).await?;
+    let file = written.map_err(|e| format!("a stream fails: {e}"))?;
+    files.synced.push(file);
+    Ok(())
+}
+
+/// The offsets at which a file begins a region, in bytes. They lie behind its first contents.
+async fn borders_within(fs: &FileSystem, file: Ino) -> fs::Result<Vec<u64>> {
+    let mut offsets = Vec::new();
+    for (mirror, blocks) in fs.disk().mirrors() {
+        for first in (0..blocks).step_by(REGION_BLOCKS as usize) {
+            let tag = fs.disk().tags(BlockNo::new(mirror, first), 1).await?[0];
+            let offset = tag.offset * BLOCK_SIZE as u64;
+            if (tag.kind, tag.owner) == (Kind::Data, file.0) && offset >= LARGE_BYTES {
+                offsets.push(offset);
+            }
+        }
+    }
+    Ok(offsets)
+}
+
 /// Trims and grows beside a node that is down, or that is cut off with an unwritten file.
 async fn trim_beside_absent(world: &mut World, files: &mut Files) -> Result<(), String> {
     let absent = any_running(world)?;
@@ -358,12 +447,15 @@ pub(crate) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     world.taps.lock().trims.reads_disks = true;
     let mut files = Files::default();
     for step in 0..steps {
-        let choice = if faults { world.rng.below(7) } else { 0 };
+        let choice = if faults { world.rng.below(10) } else { 0 };
         let round = async {
             match choice {
                 0 | 1 => trim_quietly(world, &mut files).await?,
                 2 | 3 => fail_in_trim(world, &mut files).await?,
                 4 | 5 => trim_beside_absent(world, &mut files).await?,
+                6 => grow_while_clearing(world, &mut files).await?,
+                7 => die_while_clearing(world, &mut files).await?,
+                8 => write_across_border(world, &mut files).await?,
                 _ => restore_after_refill(world, &mut files).await?,
             }
             sleep(Duration::from_millis(world.rng.below(3000))).await;

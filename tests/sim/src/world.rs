@@ -180,9 +180,6 @@ pub struct World {
     pub(super) has_rolled_back: bool,
     /// Whether images have overwritten all copies of the root directory. That alarm never ends.
     pub(super) has_lost_root: bool,
-    /// Whether a mirror may have reverted to an image from before a refill. The former contents of
-    /// those places then count as lost blocks, although no file has them.
-    pub(super) may_have_foreign_blocks: bool,
     /// The newest configuration when the last process ended. A node that starts first may know only
     /// an older one.
     last_known: Arc<Config>,
@@ -253,7 +250,6 @@ impl World {
             has_moved: false,
             has_rolled_back: false,
             has_lost_root: false,
-            may_have_foreign_blocks: false,
             last_known: Arc::default(),
         }
     }
@@ -840,17 +836,7 @@ impl World {
         }
 
         let is_old = newest(&n.backup).is_ok_and(|old| is_outdated(&old, n.id, seen));
-        // The daemon takes the new incarnation from the wall clock, which is far above all earlier
-        // ones.
-        n.lives += 10_000;
-
-        let empty = Saved {
-            memory: n.lives as u32,
-            incarnation: Incarnation(n.lives),
-            ..Saved::default()
-        };
-        n.store = Arc::new(MemoryStore::with(empty));
-        n.member_list = MemberList::from(&*config);
+        self.lose_store(node, &config);
         tracing::info!(
             "fault: the store of n{} is {}",
             node + 1,
@@ -861,6 +847,22 @@ impl World {
         } else {
             "store lost"
         });
+    }
+
+    /// Empties the store of a node that is down. It still knows the members of `config`.
+    pub(super) fn lose_store(&mut self, node: usize, config: &Config) {
+        let n = &mut self.nodes[node];
+        // The daemon takes the new incarnation from the wall clock, which is far above all earlier
+        // ones.
+        n.lives += 10_000;
+
+        let empty = Saved {
+            memory: n.lives as u32,
+            incarnation: Incarnation(n.lives),
+            ..Saved::default()
+        };
+        n.store = Arc::new(MemoryStore::with(empty));
+        n.member_list = MemberList::from(config);
     }
 
     /// Stops a node cleanly. Its changes are durable, and its disk needs no replay.

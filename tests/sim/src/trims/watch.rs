@@ -5,6 +5,7 @@
 //! - No map changes within an epoch.
 //! - A region goes only if its tags are free on each current copy.
 //! - A region that a refill has backed holds nothing older than that refill.
+//! - A mirror gets no refill while its disks have waste of it.
 
 use crate::taps::Taps;
 use cluster::config::{CopyMap, Member, MemberState, MirrorInfo, Regions};
@@ -119,6 +120,11 @@ async fn check(
 
     for (id, mirror) in &after.mirrors {
         let has_grown = |old: &MirrorInfo| mirror.backed_blocks() > old.backed_blocks();
+        if before.kept_copies.mirrors().any(|kept| kept == *id) {
+            let event = ("kept copy revived", *id, after.epoch);
+            taps.lock().trims.seen.insert(event);
+        }
+
         let is_refill =
             |change: &Change| change.mirror == *id && change.before.state == MemberState::InSync;
         if before.mirrors.get(id).is_some_and(has_grown) && !changes.iter().any(is_refill) {
@@ -142,6 +148,11 @@ async fn check(
             (false, true) => "kept regions given up",
             (false, false) => "regions brought back",
         };
+        let mut waste = after.disks[&change.after.disk].waste.iter();
+        if was_current && change.gone.is_empty() && waste.any(|area| area.mirror == change.mirror) {
+            return Err(format!("{} has a refill beside its waste", change.mirror));
+        }
+
         let reads_disks = {
             let record = &mut taps.lock().trims;
             record.seen.insert((what, change.mirror, after.epoch));

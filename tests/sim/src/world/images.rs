@@ -3,8 +3,7 @@
 
 use super::{Machine, World, WorldOptions};
 use crate::bay::Device;
-use cluster::member_list::MemberList;
-use cluster::{Cluster, Config, Incarnation};
+use cluster::{Cluster, Config};
 use consensus::raft::refound::newest;
 use consensus::shell::driver::ClusterNode;
 use consensus::store::{MemoryStore, Saved, Store};
@@ -207,14 +206,7 @@ impl World {
                 .add(device.uuid, label.epoch, label.newest, carried, None);
         }
         machine.on_disks.give_up();
-        machine.member_list = MemberList::from(&*config);
-
-        machine.lives += 10_000;
-        machine.store = Arc::new(MemoryStore::with(Saved {
-            memory: machine.lives as u32,
-            incarnation: Incarnation(machine.lives),
-            ..Saved::default()
-        }));
+        self.lose_store(node, &config);
         self.start(node).await
     }
 }
