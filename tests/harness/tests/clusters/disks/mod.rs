@@ -18,3 +18,4 @@ pub(crate) mod sectors;
 mod space;
 mod structures;
 mod thin;
+mod tides;
