@@ -26,6 +26,7 @@ use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch};
 use mirror::{BlockRead, Tag};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -832,6 +833,21 @@ pub trait Disk: StoredBlocks + LossReports + Any {
         _count: u32,
     ) -> BoxFuture<'_, Vec<Extent>> {
         Box::pin(async { Vec::new() })
+    }
+
+    /// The runs of free blocks in a region, as one copy knows them.
+    fn holes_in(&self, _region: Extent) -> BoxFuture<'_, Result<Vec<Extent>, DiskError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Allocates the longest possible run of file data in a region, even if another node leases
+    /// that. Returns `None` if it has no hole of these lengths.
+    fn alloc_within(
+        &self,
+        _region: Extent,
+        _lengths: RangeInclusive<u32>,
+    ) -> BoxFuture<'_, Result<Option<Extent>, DiskError>> {
+        Box::pin(async { Ok(None) })
     }
 
     /// Writes file data to new blocks close to `near`, without the file's token, and waits until it

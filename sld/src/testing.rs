@@ -15,7 +15,7 @@ use crate::api::{
     FlushTarget, LossReports, Mode, ObjectId, Operation, Purpose, ReserveLeft, StoredBlocks,
     TokenSet, Upcalls, Usage, Use, Want, Write, WriteId, ZEROS, newer_by_tags,
 };
-use crate::blocks::allocator::{Allocator, Floor, Outcome};
+use crate::blocks::allocator::{Allocator, Floor, Outcome, holes_of};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
 use cluster::config::{Level, Life, Revert, Snapshots, Title};
@@ -24,6 +24,7 @@ use mirror::{BlockRead, Newer, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
@@ -171,6 +172,22 @@ impl State {
                 return None;
             }
         }
+    }
+
+    fn alloc_within(&mut self, region: Extent, lengths: &RangeInclusive<u32>) -> Option<Extent> {
+        let id = (region.start.mirror, region.start.index / REGION_BLOCKS);
+        let space = self.mirrors.get_mut(&id.0)?;
+        if !self.allocator.is_leased(id) {
+            let load = self.allocator.leased(id, Use::Data, &[]);
+            let (free, _) = space.region(id.1);
+            self.allocator.loaded(id, load, space.blocks, &free);
+        }
+
+        let blocks = self.allocator.alloc_within(id, lengths)?;
+        for block in blocks.blocks() {
+            space.set(block.index, true);
+        }
+        Some(blocks)
     }
 
     /// Gives the allocator one more region, as if a node leased it.
@@ -669,6 +686,22 @@ impl Disk for MemoryDisk {
         let floor = Floor::under(&state.timeline.snapshots);
         state.allocator.set_floor(floor);
         state.alloc(use_, near, count)
+    }
+
+    fn holes_in(&self, region: Extent) -> BoxFuture<'_, Result<Vec<Extent>, DiskError>> {
+        let state = self.shared.state.lock();
+        let space = &state.mirrors[&region.start.mirror];
+        let (free, _) = space.region(region.start.index / REGION_BLOCKS);
+        Box::pin(std::future::ready(Ok(holes_of(region, &free))))
+    }
+
+    fn alloc_within(
+        &self,
+        region: Extent,
+        lengths: RangeInclusive<u32>,
+    ) -> BoxFuture<'_, Result<Option<Extent>, DiskError>> {
+        let blocks = self.shared.state.lock().alloc_within(region, &lengths);
+        Box::pin(std::future::ready(Ok(blocks)))
     }
 
     fn unalloc(&self, extent: Extent) {

@@ -47,6 +47,7 @@ pub use floor::Floor;
 pub use holes::{HOLE_BLOCKS, has_run};
 pub use spread::Disks;
 pub use streams::{Peers, STRIDE};
+pub use wishes::holes_of;
 
 use crate::api::{Extent, Mode, ReserveLeft, Use};
 use crate::tokens::holder::Forgotten;

@@ -19,6 +19,7 @@ use cluster::{BlockNo, BoxFuture, Epoch, FsId, MirrorId};
 use mirror::{BlockRead, Newer, Tag};
 use serde::Serialize;
 use std::any::Any;
+use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -368,6 +369,18 @@ impl Disk for PulsarDisk {
         count: u32,
     ) -> BoxFuture<'_, Vec<Extent>> {
         Box::pin(self.relocate(object, old, count))
+    }
+
+    fn holes_in(&self, region: Extent) -> BoxFuture<'_, Result<Vec<Extent>, DiskError>> {
+        Box::pin(self.shared.holes_in(region))
+    }
+
+    fn alloc_within(
+        &self,
+        region: Extent,
+        lengths: RangeInclusive<u32>,
+    ) -> BoxFuture<'_, Result<Option<Extent>, DiskError>> {
+        Box::pin(self.shared.alloc_within(region, lengths))
     }
 
     fn unalloc(&self, extent: Extent) {

@@ -24,6 +24,7 @@ pub mod meters;
 mod node;
 pub(crate) mod notices;
 mod pacing;
+mod packing;
 mod parking;
 mod placing;
 mod recall;

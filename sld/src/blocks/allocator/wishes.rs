@@ -1,4 +1,4 @@
-//! Allocates blocks in special places: beside an inode, or in a window.
+//! Allocates blocks in special places: beside an inode, in a window, or in one region.
 //!
 //! A window belongs to the file that has its first block. The allocator keeps no record of that. It
 //! only hands out the regions of windows last for other uses. So the rest of a window counts as
@@ -8,6 +8,7 @@ use super::{Allocator, Region, RegionId, split};
 use crate::api::{Extent, InWindow, RUN_MAX, Use};
 use cluster::BlockNo;
 use mirror::REGION_BLOCKS;
+use std::ops::RangeInclusive;
 
 /// Maximum number of regions with unfinished windows: 8 GiB.
 pub(super) const SCATTERED_MAX: usize = 128;
@@ -100,6 +101,27 @@ impl Allocator {
         );
         (len > 0).then(|| self.take(id, at, len))
     }
+
+    /// Allocates the longest possible run in one region, if that has one of these lengths.
+    pub fn alloc_within(&mut self, id: RegionId, lengths: &RangeInclusive<u32>) -> Option<Extent> {
+        let region = self.regions.get(&id).filter(|r| self.is_usable(id, r))?;
+        let count = self.spare(region).min(*lengths.end());
+        let (at, len) = region.find(region.cursor, count, &self.kept(id))?;
+        lengths.contains(&len).then(|| self.take(id, at, len))
+    }
+}
+
+/// The runs of free blocks in a region. `free` has one bit for each block.
+pub fn holes_of(region: Extent, free: &[u64]) -> Vec<Extent> {
+    let is_free = |i: usize| free.get(i / 64).is_some_and(|w| w >> (i % 64) & 1 == 1);
+    let mut holes = Vec::<Extent>::new();
+    for (_, start) in region.blocks().enumerate().filter(|(i, _)| is_free(*i)) {
+        match holes.last_mut() {
+            Some(last) if last.end() == start => last.len += 1,
+            _ => holes.push(Extent { start, len: 1 }),
+        }
+    }
+    holes
 }
 
 impl Region {
