@@ -167,7 +167,7 @@ impl FileSystem {
     }
 
     /// A number that grows while programs on this node use the file system.
-    pub(crate) fn activity(&self) -> u64 {
+    pub fn activity(&self) -> u64 {
         self.removed.operations.load(Ordering::Relaxed) as u64
     }
 

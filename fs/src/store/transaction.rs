@@ -22,6 +22,7 @@ use sld::{
     Operation, ReserveLeft, Tag, Use, Write, WriteClass, WriteId, ZEROS,
 };
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Where operations read blocks from: the disk, or the disk with the changes of a transaction on
@@ -127,6 +128,8 @@ pub struct Transaction<'a> {
     records: Vec<Change>,
     /// The edges of all calls of `come_after`.
     awaited: Vec<After>,
+    /// The only revision of the snapshots under which it may commit.
+    revision: Option<u64>,
 }
 
 /// The rules that a commit must follow.
@@ -177,6 +180,7 @@ impl<'a> Transaction<'a> {
             feed: None,
             records: Vec::new(),
             awaited: Vec::new(),
+            revision: None,
         }
     }
 
@@ -200,6 +204,11 @@ impl<'a> Transaction<'a> {
 
     pub(crate) fn set_duty(&mut self, duty: Duty) {
         self.duty = duty;
+    }
+
+    /// Makes the commit fail with `Again`, unless these are still the snapshots.
+    pub(crate) fn only_under(&mut self, snapshots: &Snapshots) {
+        self.revision = Some(snapshots.revision);
     }
 
     /// Makes all writes come after a version of an earlier commit, also those that are added later.
@@ -315,6 +324,17 @@ impl<'a> Transaction<'a> {
         let extents = self.disk.alloc_to_relocate(object, old, count).await;
         self.allocated.extend(&extents);
         extents
+    }
+
+    /// Like `alloc_data`, in one region. Returns `None` if that has no hole of these lengths.
+    pub(crate) async fn alloc_within(
+        &mut self,
+        region: Extent,
+        lengths: RangeInclusive<u32>,
+    ) -> Result<Option<Extent>> {
+        let extent = self.disk.alloc_within(region, lengths).await?;
+        self.allocated.extend(extent);
+        Ok(extent)
     }
 
     async fn alloc_for(
@@ -462,6 +482,10 @@ impl<'a> Transaction<'a> {
 
         while !op.writes.is_empty() {
             let snapshots = self.disk.snapshots();
+            if self.revision.is_some_and(|only| only != snapshots.revision) {
+                return Err(FsError::Again);
+            }
+
             let committed = if snapshots.revision == 0 || self.duty == Duty::Bare {
                 self.submit(op, &snapshots, Vec::new())
             } else {

@@ -232,7 +232,7 @@ impl FileSystem {
 
     /// Fails with `Again` unless all copies agree on the structures of an inode. Later reads get
     /// the newest versions in any case.
-    pub(super) async fn require_current(&self, ino: Ino) -> Result<()> {
+    pub(crate) async fn require_current(&self, ino: Ino) -> Result<()> {
         let mut blocks = vec![ino.block()];
         let tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         if let Some(inode) = self.owner(ino).await? {
