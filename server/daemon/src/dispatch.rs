@@ -16,6 +16,7 @@ use linux::socket::Peer;
 use node::{Answers, in_full};
 use node::{How, Space};
 use reports::answer::{Answer, TaskAction};
+use reports::compaction::CompactionOrder;
 use reports::hurt::OlderVersions;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -251,6 +252,7 @@ impl Commands {
                 dry_run,
             } => say(node.space.fs_set(&fs, setting, dry_run, answers).await),
             Request::FsTrim { fs, dry_run } => say(node.space.fs_trim(&fs, dry_run).await),
+            Request::FsCompact(fs, order) => self.compact_in_full(fs, order, answers).await,
 
             Request::KnowsHiddenRoots => Ok(self.prepare_for_mount()),
             Request::Mount {
@@ -369,6 +371,19 @@ impl Commands {
         let report =
             in_full(async move { node.damage.repair(&fs, dry_run, older, &answers).await }).await?;
         Ok(Answer::Task(report))
+    }
+
+    /// The run ends by itself when the client disconnects, but first trims what it has emptied.
+    async fn compact_in_full(
+        &self,
+        fs: String,
+        order: CompactionOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        let node = self.node.clone();
+        let answers = answers.clone();
+        let run = in_full(async move { node.space.fs_compact(&fs, order, &answers).await });
+        run.await.map(Answer::Compaction)
     }
 
     fn prepare_for_mount(&self) -> Answer {

@@ -117,6 +117,8 @@ pub enum Answer {
         /// The disks that have not proved to work. A note has the level `ok`.
         doubts: Vec<super::status::Problem>,
     },
+    /// The plan, the progress or the result of a compaction.
+    Compaction(super::compaction::CompactionReport),
 }
 
 impl From<Failure> for Answer {

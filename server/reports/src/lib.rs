@@ -11,6 +11,7 @@
 pub mod alerts;
 pub mod answer;
 pub mod check;
+pub mod compaction;
 pub mod consequences;
 pub mod downtimes;
 pub mod drives;

@@ -13,7 +13,7 @@ mod clocks;
 pub mod drives;
 pub mod drops;
 pub mod facts;
-mod fullness;
+pub mod fullness;
 mod hardware;
 mod healing;
 mod lists;

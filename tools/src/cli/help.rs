@@ -229,6 +229,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("fs set data class=ssd", "move its copies to SSDs"),
     ("fs trim data", "give its empty space to the pool"),
+    ("fs compact data --dry-run", "show what it would gain"),
+    ("fs compact data", "gather its scattered free space"),
     ("fs rename data archive", "call it archive"),
     ("fs grow data --by 500G", "add 500 GiB"),
     ("fs delete scratch --dry-run", "show what would be lost"),

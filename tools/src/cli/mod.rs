@@ -6,6 +6,7 @@ mod address;
 mod alert;
 pub(crate) mod allow;
 mod cluster;
+mod compact;
 mod consent;
 mod debug;
 mod doctor;
@@ -528,6 +529,11 @@ enum FsCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Move data out of sparsely used regions, and give these back to the pool, while the file
+    /// system is in use
+    ///
+    /// It says first what it will copy and gain. Ctrl-C stops it, and a later run continues.
+    Compact(compact::CompactArgs),
     /// Choose between copies that have diverged, because a restored machine has run without the
     /// newest one
     Resolve {
@@ -858,6 +864,7 @@ fn run_fs(place: &DaemonChoice, command: FsCommand) -> Outcome<u8> {
         FsCommand::Trim { name, dry_run } => {
             leave::watch(place, Request::FsTrim { fs: name, dry_run })
         }
+        FsCommand::Compact(args) => compact::run(place, args),
         FsCommand::Resolve {
             name,
             keep,

@@ -79,7 +79,7 @@ pub(super) struct OnlineFsckArgs {
 }
 
 /// Sends the request for a task, and shows its progress.
-fn watch(place: &DaemonChoice, request: Request) -> Outcome<Answer> {
+pub(super) fn watch(place: &DaemonChoice, request: Request) -> Outcome<Answer> {
     Bar::call(
         &place.client()?,
         request,

@@ -204,6 +204,8 @@ pub enum Request {
         /// Only report how much would go back.
         dry_run: bool,
     },
+    /// Empty the sparsely used regions of a file system.
+    FsCompact(String, reports::compaction::CompactionOrder),
     /// Control the moves that even out the nodes and their disks.
     Balance(TaskAction),
     /// Create a file system.

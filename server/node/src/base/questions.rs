@@ -8,6 +8,7 @@ use cluster::config::{Attempt, Level, RegionSet};
 use cluster::shell::meter;
 use cluster::{DiskId, FsId, MirrorId, NodeId, Revision, VecSet};
 use reports::answer::{TaskAction, TaskReport};
+use reports::compaction::CompactionReport;
 use reports::locks::LockReport;
 use reports::losses::{Loss, Marks};
 use reports::programs::{NodePrograms, ProgramOrder};
@@ -106,6 +107,7 @@ replies! {
     ScrubReply(about: TaskAction) => Scrub(about),
     PauseReply(about: bool) => PauseScrub(about),
     GcReply(about: TaskAction) => Gc(about),
+    CompactionReply(about: (FsId, bool)) => Compaction(about),
     ProgramsReply(about: ProgramOrder) => Programs(about),
     LocksReply((): ()) => Locks,
     LossesReply((): ()) => Losses,
@@ -184,6 +186,9 @@ pub(crate) enum Question {
     /// Give this promise, so that empty regions can go back to the pool. It needs
     /// [`Level::GUARDS`].
     RegionPromise(sld::RegionPromise),
+    /// Report this node's compaction of a file system, and with true also stop it. It needs
+    /// [`Level::GUARDS`].
+    Compaction((FsId, bool)),
 }
 
 /// The directories on which a node has a file system mounted; `None` if it cannot tell now.
@@ -300,6 +305,16 @@ pub(crate) struct PauseReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GcReply {
     pub gc: TaskReport,
+}
+
+/// What a node knows of the compactions of a file system.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CompactionReply {
+    pub running: Option<CompactionReport>,
+    /// The free blocks that its last survey could not gather.
+    pub residue: u64,
+    /// A number that changes while its programs use any file system.
+    pub activity: u64,
 }
 
 /// The file locks of a node's processes.

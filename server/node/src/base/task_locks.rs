@@ -62,6 +62,7 @@ pub(crate) enum Task {
     Quotas = 3,
     /// A holder of `Quotas` may take this one too, but not the reverse.
     Projects = fs::quota::PROJECTS_TASK as isize,
+    Compaction = 6,
 }
 
 impl Task {

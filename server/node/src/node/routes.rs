@@ -90,6 +90,7 @@ impl Node {
             Question::Scrub(action) => self.redundancy.answer_scrub(action).seal(),
             Question::PauseScrub(is_paused) => self.redundancy.answer_scrub_pause(is_paused).seal(),
             Question::Gc(action) => self.space.answer_gc(action).seal(),
+            Question::Compaction((fs, stops)) => self.space.answer_compaction(fs, stops).seal(),
             Question::Promise(promise) => self.space.answer_promise(&promise).seal(),
             Question::RegionPromise(promise) => self.space.answer_region_promise(&promise).seal(),
 

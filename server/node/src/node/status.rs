@@ -144,6 +144,10 @@ impl Node {
             Box::pin(self.health.save_failures_of_absent(PEERS_TIME_MAX))
         );
         facts.space = space;
+        facts.scattered = self
+            .space
+            .scattered_by_name(&view.config, &facts.space)
+            .await;
         facts.healing = healing;
         facts.save_failures = save_failures;
         answers

@@ -1,7 +1,8 @@
-//! Creates, resizes and deletes file systems, and divides their space: quotas, tenancies, trims and
-//! garbage collection.
+//! Creates, resizes and deletes file systems, and divides their space: quotas, tenancies, trims,
+//! compactions and garbage collection.
 
 mod collector;
+mod compact;
 mod filesystems;
 mod mkfs;
 mod quotas;
@@ -18,6 +19,7 @@ use crate::mounts::MountTopic;
 use crate::redundancy::RedundancyTopic;
 use crate::snapshots::SnapshotTopic;
 use crate::space::collector::Collector;
+use crate::space::compact::Compactions;
 use crate::space::quotas::jobs::QuotaJob;
 use cluster::Config;
 use reports::status::SpaceUse;
@@ -35,6 +37,7 @@ pub struct SpaceTopic {
     damage: Arc<DamageTopic>,
     redundancy: Arc<RedundancyTopic>,
     collector: Arc<Collector>,
+    compactions: Compactions,
 }
 
 impl SpaceTopic {
@@ -52,6 +55,7 @@ impl SpaceTopic {
             damage: damage.clone(),
             redundancy: redundancy.clone(),
             collector: Arc::default(),
+            compactions: Compactions::default(),
         })
     }
 

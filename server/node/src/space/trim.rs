@@ -177,7 +177,7 @@ impl SpaceTopic {
     }
 
     /// Gives all empty space of a pooled file system back. Returns the number of its blocks.
-    async fn trim(&self, fs: FsId, excused: &Absentees, dry_run: bool) -> Outcome<u64> {
+    pub(super) async fn trim(&self, fs: FsId, excused: &Absentees, dry_run: bool) -> Outcome<u64> {
         self.base.until_member().await?;
         let config = self.base.config();
         let what = format!("cannot trim {}", name_of(&config, fs));
@@ -221,9 +221,8 @@ impl SpaceTopic {
         self.mounts.write_back().await;
     }
 
-    /// Gives the empty space of a pooled file system back to the pool.
-    pub async fn fs_trim(&self, name: &str, dry_run: bool) -> Outcome<String> {
-        self.base.until_member().await?;
+    /// Finds a file system that can give space back to the pool.
+    pub(super) fn find_pooled(&self, name: &str) -> Outcome<FsId> {
         let fs = find_fs(&self.base.config(), name)?;
         if self.base.config().limit_of(fs).is_none() {
             bail!(
@@ -231,7 +230,13 @@ impl SpaceTopic {
                  the pool"
             );
         }
+        Ok(fs)
+    }
 
+    /// Gives the empty space of a pooled file system back to the pool.
+    pub async fn fs_trim(&self, name: &str, dry_run: bool) -> Outcome<String> {
+        self.base.until_member().await?;
+        let fs = self.find_pooled(name)?;
         let config = self.base.config();
         // Window rc.4: it can do without no absent member.
         let excused = if config.level >= Level::GUARDS {

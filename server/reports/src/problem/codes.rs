@@ -560,6 +560,15 @@ problem_codes! {
         remedy: "Remove files, raise its limit, or add disks. If it is meant to be this full, run \
             `pulsar alert mute fs_filling NAME`.",
     }
+    FsScattered = "fs_scattered" {
+        topic: ProblemTopic::Space,
+        severity: Severity::Ok,
+        without_quorum: WithoutQuorum::Dropped,
+        meaning: "A note: much free space of a file system lies between its files. Only that file \
+            system can use it, and neither the others nor the healing.",
+        remedy: "Run [`pulsar fs compact NAME`](../operate/space.md#compacting), unless the file \
+            system will fill that space again.",
+    }
     QuotaFull = "quota_full" {
         topic: ProblemTopic::Space,
         severity: Severity::Ok,

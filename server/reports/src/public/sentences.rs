@@ -61,6 +61,7 @@ const PUBLIC: &[ProblemCode] = &[
     ProblemCode::StructuresSpilled,
     ProblemCode::StructuresFull,
     ProblemCode::FsFilling,
+    ProblemCode::FsScattered,
     ProblemCode::QuotaFull,
     ProblemCode::FsFull,
     ProblemCode::NoSpace,

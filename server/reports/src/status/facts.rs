@@ -222,6 +222,8 @@ pub struct Facts {
     pub resync: Vec<Resync>,
     /// Used and free space, by name of the file system; only those whose space is known.
     pub space: BTreeMap<String, SpaceUse>,
+    /// The bytes that a compaction could gather, by name of the file system; only where that pays.
+    pub scattered: BTreeMap<String, u64>,
     /// Bytes that programs on this node have written and that are not yet on the disks.
     pub dirty_bytes: u64,
     /// Bytes in the block cache of this node.

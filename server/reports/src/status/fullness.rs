@@ -1,13 +1,26 @@
-//! Reports the file systems that are full, or are filling up.
+//! Reports the file systems that are full, are filling up, or hold much scattered free space.
 //!
 //! Excludes: the space that their snapshots hold, and the days that remain. The daemon adds these.
 
-use super::{Facts, Problem, ProblemCode, SpaceUse, Status};
+use super::{BLOCK, Facts, Problem, ProblemCode, SpaceUse, Status};
 use crate::size::human;
-use cluster::Config;
+use cluster::{Config, FsId};
 
 /// From this share of its space on, a file system gets a note.
 const FILLING_PERCENT: u64 = 90;
+/// The free space that is normal in the regions which one node is filling.
+const OPEN_BYTES_PER_NODE: u64 = 512 << 20;
+/// The least further gain for which `status` advises a compaction.
+const GAIN_BYTES_MIN: u64 = 1 << 30;
+
+/// Whether so many scattered bytes matter to a file system, and to the pool.
+#[must_use]
+pub fn is_worth_compacting(config: &Config, fs: FsId, space: &SpaceUse, bytes: u64) -> bool {
+    let open_bytes = OPEN_BYTES_PER_NODE * config.nodes.len() as u64;
+    bytes >= open_bytes + GAIN_BYTES_MIN
+        && bytes >= config.size_of(fs) * BLOCK / 4
+        && bytes >= space.size_bytes / 10
+}
 
 fn has_snapshots(config: &Config, name: &str) -> bool {
     let found = config.fs_named(name);
@@ -27,6 +40,16 @@ pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
         let what = format!("file system {name} has less than 1 % of its space left");
         let action = advice(config, name, &facts.space[name]);
         status.raise(Problem::new(ProblemCode::FsFull, what, action).of_fs(name));
+    }
+
+    for (name, bytes) in &facts.scattered {
+        let what = format!(
+            "file system {name} holds about {} of free space that cannot return to the pool, \
+             because it is scattered between its files",
+            human(*bytes)
+        );
+        let action = format!("run 'pulsar fs compact {name}'; '--dry-run' shows its cost first");
+        status.raise(Problem::new(ProblemCode::FsScattered, what, action).of_fs(name));
     }
 
     // The note stays beside `fs_full`, or its end would read as good news.

@@ -66,7 +66,7 @@ fn lack_of_space(config: &Config, facts: &Facts) -> Option<Problem> {
         let taken = human(holder.taken_bytes);
         let used = human(holder.used_bytes);
         what += &format!("; file system {name} has taken {taken} from the pool, and uses {used}");
-        action = format!("{}; otherwise {action}", holder.remedy(config));
+        action = format!("{}; otherwise {action}", holder.remedy(config, facts));
     }
     Some(Problem::new(ProblemCode::HealLacksSpace, what, action))
 }
@@ -98,13 +98,15 @@ impl UnusedSpace {
         self.taken_bytes.saturating_sub(self.used_bytes)
     }
 
-    fn remedy(&self, config: &Config) -> String {
+    fn remedy(&self, config: &Config, facts: &Facts) -> String {
         let name = &config.filesystems[&self.fs].name;
         let trim = format!("'pulsar fs trim {name}'");
         if config.limit_of(self.fs).is_none() {
             format!("run 'pulsar fs set {name} limit=none' and {trim}")
         } else if config.reserve_of(self.fs) * BLOCK > self.used_bytes {
             format!("run 'pulsar fs set {name} reserve=none' and {trim}")
+        } else if facts.scattered.contains_key(name) {
+            format!("run 'pulsar fs compact {name}'")
         } else {
             format!("run {trim}")
         }

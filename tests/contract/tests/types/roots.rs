@@ -155,6 +155,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::base::questions::ProgramsReply",
     "node::base::questions::PromiseReply",
     "node::base::questions::RegionPromiseReply",
+    "node::base::questions::CompactionReply",
     "node::base::questions::ScrubReply",
     "node::base::questions::ServicesReply",
     "node::base::questions::SnapshotReply",

@@ -40,7 +40,7 @@ const UNRECORDED: &[&str] = &[
     "volume serve",
 ];
 /// With one of these words or flags, any command only reports.
-const REPORTING: &[&str] = &["list", "logs", "status", "--dry-run", "--print"];
+const REPORTING: &[&str] = &["list", "logs", "status", "--dry-run", "--print", "--status"];
 /// These arguments only choose what a command reports, and how.
 const SELECTING: &[&str] = &["--json", "--path"];
 /// These commands only report unless they get more arguments than this, apart from those.

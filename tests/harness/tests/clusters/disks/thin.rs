@@ -1,7 +1,9 @@
-//! A file system that has once filled the pool, and keeps a few files in all its mirrors.
+//! A file system that has once filled the pool, and keeps some files in all its mirrors.
 
 use super::healing::{kill_disk, on, wait_healed};
+use crate::common::{pulsar, refused};
 use harness::cluster::{Options, RealCluster, sh};
+use serde_json::Value;
 
 /// The MiB of each mirror.
 fn mirrors(cluster: &RealCluster) -> Vec<u64> {
@@ -48,4 +50,62 @@ fn a_trimmed_pool_refills_and_heals() {
     let salvage = format!("'{program}' salvage {disks} --fs dev --to saved");
     sh(cluster.dir(), &salvage);
     sh(cluster.dir(), "diff -r model saved/dev/keep");
+}
+
+/// Fills the pool with files of 4 MiB, and removes a random 60 %. Only their starts are written.
+const FILL_AND_PRUNE: &str = r#"python3 - <<'END'
+import os, random
+os.mkdir("n1/store")
+names = []
+try:
+    while True:
+        with open(f"n1/store/{len(names)}", "wb", 0) as file:
+            names.append(file.name)
+            os.posix_fallocate(file.fileno(), 0, 4 << 20)
+            file.write(os.urandom(20000))
+except OSError:
+    os.unlink(names.pop())
+for name in random.Random(1).sample(names, len(names) * 6 // 10):
+    os.unlink(name)
+END
+sync -f n1"#;
+
+/// Prints the attributes and the written parts of the files, as one node shows them.
+fn describe_store(cluster: &RealCluster, node: usize) -> String {
+    let script = format!(
+        "cd n{node}/store; stat -c '%n %i %s %b %y %z' * | md5sum; head -qc 24000 * | md5sum"
+    );
+    sh(cluster.dir(), &script)
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_compacted_pool_heals() {
+    let cluster = RealCluster::up(&Options {
+        disk_size: "4700M",
+        ..Options::default()
+    });
+    sh(cluster.dir(), FILL_AND_PRUNE);
+    let store = describe_store(&cluster, 1);
+    on(&cluster, 1, "fs trim dev");
+    let full: u64 = mirrors(&cluster).iter().sum();
+    let advice = "pulsar fs compact dev";
+    assert!(pulsar(&cluster, 3, &["status"]).contains(advice));
+
+    let report = pulsar(&cluster, 2, &["fs", "compact", "dev", "--json"]);
+    let report: Value = serde_json::from_str(&report).expect("a report");
+    assert_eq!(report["copied_bytes"], report["planned_bytes"]);
+    assert_eq!(report["gain_bytes"], report["expected_gain_bytes"]);
+    let compacted: u64 = mirrors(&cluster).iter().sum();
+    assert!(compacted < full * 55 / 100, "{compacted} of {full} MiB");
+    assert!(!pulsar(&cluster, 3, &["status"]).contains(advice));
+
+    cluster.kill(&[2]);
+    on(&cluster, 1, "heal --after 5s");
+    wait_healed(&cluster);
+    refused(&cluster, 1, &["fs", "compact", "dev"], "node n2 is down");
+    assert_eq!(describe_store(&cluster, 3), store);
+
+    cluster.kill(&[1, 3]);
+    cluster.fsck_devices(&[cluster.disk(1), cluster.disk(3)]);
 }

@@ -22,6 +22,7 @@ const RUNNING: &[Line] = &[
     ("pulsar du n1/limited", 2),
     ("pulsar du n1/files", 2),
     ("pulsar events", 1),
+    ("pulsar fs compact dev --status", 1),
     ("pulsar fs list", 2),
     ("pulsar fsck copy", 1),
     ("pulsar gc status dev", 1),
