@@ -1,5 +1,6 @@
-//! Spreads files over many regions, removes most of them, and trims. Meanwhile the power fails, and
-//! nodes stay away or return to an image. The other modes have mirrors of at most two regions.
+//! Spreads files over many regions, removes most of them, and trims or compacts. Meanwhile the
+//! power fails, and nodes stay away or return to an image. The other modes have mirrors of at most
+//! two regions.
 //!
 //! The rules, beside those of `watch`:
 //! - Each synced file survives, and each call ends.
@@ -19,6 +20,7 @@ use fs::ops::data::{Allocate, At, Payload};
 use fs::{Caller, FileSystem, Ino, NewNode};
 use mirror::testing::Fault;
 use mirror::{Kind, REGION_BLOCKS};
+use reports::compaction::CompactionOrder;
 use sld::{Disk, Extent, PulsarDisk, Use};
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,6 +166,15 @@ async fn trim(world: &World, node: usize) -> Result<bool, String> {
     Ok(trimmed.is_ok())
 }
 
+/// Runs `fs compact`, which ends with a trim. Returns whether it has copied anything.
+async fn compact(node: Arc<node::Node>) -> bool {
+    let (answers, _listener) = tokio::sync::mpsc::channel(1000);
+    let report = node
+        .space
+        .fs_compact(FS_NAME, CompactionOrder::Start, &answers);
+    report.await.is_ok_and(|report| report.copied_bytes > 0)
+}
+
 async fn start_all(world: &mut World) -> Result<(), String> {
     world.heal();
     for node in world.down() {
@@ -213,6 +224,9 @@ async fn trim_quietly(world: &mut World, files: &mut Files) -> Result<(), String
     let has_trimmed = churn(world, files, &nodes).await?;
 
     let node = world.node(0).ok_or("n1 is down")?;
+    if world.rng.percent(50) && within("a compaction", compact(node.clone())).await? {
+        world.cover("compaction");
+    }
     let disk = disk_of(&node).ok_or("no file system")?;
     let nobody = Absentees::default();
     let vacancy = disk.vacancy(&nobody).await.map_err(|e| e.to_string())?;
@@ -227,7 +241,7 @@ async fn trim_quietly(world: &mut World, files: &mut Files) -> Result<(), String
     Ok(())
 }
 
-/// Cuts the power of one node or of all, while one trims and all write.
+/// Cuts the power of one node or of all, while one trims or compacts, and all write.
 async fn fail_in_trim(world: &mut World, files: &mut Files) -> Result<(), String> {
     let node = any_running(world)?;
     files.spread(world, node).await?;
@@ -235,7 +249,11 @@ async fn fail_in_trim(world: &mut World, files: &mut Files) -> Result<(), String
 
     let trimmer = any_running(world)?;
     let trimmer = world.node(trimmer).ok_or("a node is down")?;
-    let trim = tokio::spawn(async move { trimmer.space.fs_trim(FS_NAME, false).await.is_ok() });
+    let trim = if world.rng.percent(50) {
+        tokio::spawn(compact(trimmer))
+    } else {
+        tokio::spawn(async move { trimmer.space.fs_trim(FS_NAME, false).await.is_ok() })
+    };
     let mut saves = Vec::new();
     for node in world.up() {
         sleep(Duration::from_millis(world.rng.below(30))).await;
