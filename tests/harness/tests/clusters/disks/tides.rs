@@ -1,5 +1,5 @@
 //! Two file systems fill and empty one pool in turn, so that the regions of each go to the other.
-//! Meanwhile disks and nodes die and return, and the power fails during the trims.
+//! Meanwhile disks and nodes die and return, and the power fails during trims and compactions.
 //!
 //! At most one disk or node is absent at a time, so the two copies cover each fault.
 //! `PULSAR_ROUNDS` sets the number of rounds.
@@ -17,9 +17,9 @@ use nix::unistd::Pid;
 use records::{BLOCK, Records};
 use serde_json::Value;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use writer::Writer;
 
@@ -39,6 +39,8 @@ const MIB: u64 = (1 << 20) / BLOCK;
 const CUT_SIGNS: [&str; 2] = ["back to the pool", "up are"];
 /// The power fails at most this long after such a line.
 const CUT_SPREAD_MS: u64 = 100;
+/// The power fails at most this long after a compaction has begun to copy.
+const COPY_SPREAD_MS: u64 = 1000;
 
 /// What dies while the pool fills, and returns while it empties.
 #[derive(Clone, Copy, Debug)]
@@ -231,14 +233,42 @@ impl Drill {
         while signs() == before && trim.try_wait().expect("a child").is_none() {
             std::thread::sleep(Duration::from_millis(10));
         }
-        std::thread::sleep(Duration::from_millis(self.random.below(CUT_SPREAD_MS)));
+        let pause_ms = self.random.below(CUT_SPREAD_MS);
+        self.cut_beside(trim, Duration::from_millis(pause_ms));
+    }
 
-        let has_ended = trim.try_wait().expect("a child").is_some();
-        println!("  a cut after '{sign}', and the trim has ended: {has_ended}");
+    /// Cuts the power of all machines while a compaction copies, and then lets another one finish.
+    fn compact(&mut self, fs: &'static str) {
+        let node = self.any_running();
+        let mut command = Command::new(self.cluster.program());
+        command.arg("--config").arg(self.cluster.config(node));
+        command.args(["fs", "compact", fs]).stdout(Stdio::piped());
+        let mut compaction = command.spawn().expect("it starts");
+
+        // It tells its plan just before it copies.
+        let mut output = BufReader::new(compaction.stdout.take().expect("a pipe"));
+        let mut plan = String::new();
+        output.read_line(&mut plan).expect("its output");
+        assert!(!plan.is_empty(), "the compaction of {fs} does not begin");
+        print!("  {plan}");
+        let pause_ms = self.random.below(COPY_SPREAD_MS);
+        self.cut_beside(compaction, Duration::from_millis(pause_ms));
+
+        self.cluster.wait_healthy();
+        print!("  {}", on(&self.cluster, node, &format!("fs compact {fs}")));
+    }
+
+    /// Cuts the power of all machines after a pause, and starts them again.
+    fn cut_beside(&mut self, mut command: Child, pause: Duration) {
+        std::thread::sleep(pause);
+        let has_ended = command.try_wait().expect("a child").is_some();
         let running = self.running();
         self.switch_off(&running);
-        let _ = trim.kill();
-        trim.wait().expect("the command ends");
+        let moment = if has_ended { "after" } else { "during" };
+        println!("  the power has failed {moment} the command");
+
+        let _ = command.kill();
+        command.wait().expect("the command ends");
         self.switch_on(&running);
     }
 
@@ -307,6 +337,7 @@ impl Drill {
 
         on(&self.cluster, 1, &format!("gc start {fs}"));
         print!("  {}", on(&self.cluster, 1, &format!("fs trim {fs}")));
+        self.compact(fs);
         let status = self.cluster.status(1).expect("a status");
         println!(
             "  taken: {:?} MiB",
