@@ -2,7 +2,8 @@
 //! them again. No block moves, and a mirror keeps its indexes.
 //!
 //! An outdated copy keeps its map through a trim. It may be the better copy, or take over after a
-//! loss, and then its regions come back with it. Its resync ends that.
+//! loss, and then its regions come back with it. Its resync ends that. The other copies are then
+//! *narrow*, and stay stale until the planner has found places for these regions.
 //!
 //! Invariants:
 //! - The copies that are in sync back the same regions, and at least one. A copy that is being
@@ -14,8 +15,8 @@
 //! Excludes: the proof that a region is empty (`sld`), and the choice of the regions (`planner`).
 
 use super::{
-    Absentees, Applied, BlockSpan, Config, CopyMap, Level, Member, MemberState, MirrorInfo,
-    PlanStep, REGION, RegionSet, Regions, Runs, free_space_on, refuse,
+    Absentees, Applied, BlockSpan, Config, CopyMap, Level, Member, MemberState, MirrorInfo, REGION,
+    RegionSet, Regions, Runs, refuse,
 };
 use crate::ids::{BlockNo, DiskId, Epoch, FsId, MirrorId, REGION_BLOCKS, Revision};
 use crate::planted::{self, Bug};
@@ -54,6 +55,16 @@ impl MirrorInfo {
     #[must_use]
     pub fn is_thin(&self) -> bool {
         self.backed_blocks() < u64::from(self.blocks)
+    }
+
+    /// The backed regions for which a copy has no places.
+    pub(crate) fn lacked_by(&self, copy: &Member) -> Regions {
+        &self.backed() - &copy.map.backed(self.blocks)
+    }
+
+    /// Whether a copy lacks places for regions that another one has brought back.
+    pub(super) fn is_narrow(&self, copy: &Member) -> bool {
+        copy.state != MemberState::InSync && !self.lacked_by(copy).is_empty()
     }
 
     /// Whether a block exists, and can be written.
@@ -229,42 +240,66 @@ impl Config {
         }
     }
 
-    /// Follows the takeover of a copy that has brought trimmed regions back. Each copy that is
-    /// being synced gets places for them, or goes. `before` is the epoch before the command.
-    pub(super) fn settle_backing(&mut self, before: Epoch) {
+    /// The narrow copies that wait only for places. Until a current copy serves, a narrow one may
+    /// be all that is left of its mirror, so it must not change.
+    pub(crate) fn copies_to_widen(&self) -> Vec<(MirrorId, DiskId)> {
+        let mut waiting = Vec::new();
+        for (id, mirror) in &self.mirrors {
+            let is_held = |copy: &Member| self.rollbacks.holds(*id, copy.disk);
+            let mut copies = mirror.members.iter();
+            if !copies.any(|copy| self.is_current(copy)) || mirror.members.iter().any(is_held) {
+                continue;
+            }
+
+            let narrow = mirror.members.iter().filter(|copy| mirror.is_narrow(copy));
+            let serving = narrow.filter(|copy| self.serves(copy.disk));
+            waiting.extend(serving.map(|copy| (*id, copy.disk)));
+        }
+        waiting
+    }
+
+    /// Whether a narrow copy may get these runs for all that it lacks.
+    pub(super) fn can_widen(&self, id: MirrorId, disk: DiskId, runs: &Runs) -> bool {
+        if !self.copies_to_widen().contains(&(id, disk)) {
+            return false;
+        }
+
+        let mirror = &self.mirrors[&id];
+        let places = CopyMap::scattered(runs.clone());
+        let has_place = |copy: &Member| {
+            copy.disk == disk
+                && self.is_free(disk, &places, mirror.blocks, &mirror.lacked_by(copy))
+                && copy.map.with(runs, mirror.blocks).is_some()
+        };
+        !self.has_waste_of(disk, id) && mirror.members.iter().any(has_place)
+    }
+
+    /// Lets the resync of a narrow copy begin, in these further runs. The caller must begin the
+    /// next epoch.
+    pub(super) fn widen_and_wake(&mut self, id: MirrorId, disk: DiskId, runs: &Runs) {
+        self.widen_copy(id, disk, runs);
+        if let Some((copy, _)) = self.copy_mut(id, disk)
+            && let MemberState::Stale { since } = copy.state
+        {
+            copy.state = MemberState::Syncing { since };
+        }
+    }
+
+    /// Forgets the mirrors that have gone, and keeps the narrow copies stale whichever command has
+    /// woken them.
+    pub(super) fn settle_backing(&mut self) {
         self.unpromised_trims
             .retain(|id, _| self.mirrors.contains_key(id));
 
-        let mut narrow = Vec::new();
-        for (id, mirror) in &self.mirrors {
-            let is_syncing = |copy: &&Member| matches!(copy.state, MemberState::Syncing { .. });
-            for copy in mirror.members.iter().filter(is_syncing) {
-                let lacking = &mirror.backed() - &copy.map.backed(mirror.blocks);
-                if !lacking.is_empty() {
-                    narrow.push((*id, copy.disk, lacking));
+        for mirror in self.mirrors.values_mut() {
+            for at in 0..mirror.members.len() {
+                if let MemberState::Syncing { since } = mirror.members[at].state
+                    && mirror.is_narrow(&mirror.members[at])
+                {
+                    mirror.members[at].state = MemberState::Stale { since };
                 }
             }
         }
-        if narrow.is_empty() {
-            return;
-        }
-
-        for (id, disk, lacking) in narrow {
-            match self.first_free_runs(disk, &lacking) {
-                Some(runs) => self.widen_copy(id, disk, &runs),
-                None => self.take_step(&PlanStep::DropCopy(id, disk)),
-            }
-        }
-        self.epoch = self.epoch.max(before.next());
-        self.forget_ended_moves();
-        self.settle_rollbacks();
-    }
-
-    /// Lays regions into the first gaps of a disk. The log does that itself, so this never changes.
-    fn first_free_runs(&self, disk: DiskId, regions: &Regions) -> Option<Runs> {
-        let gaps = free_space_on(self, |other| other == disk).into_iter();
-        let gaps = gaps.map(|gap| gap.base / REGION..gap.base / REGION + gap.regions);
-        Runs::laying(regions, gaps)
     }
 
     /// Panics unless the copies of a mirror back what they must.

@@ -314,12 +314,11 @@ impl Config {
     /// Applies a command. Deterministic: the same commands in the same order give the same
     /// configuration and answers.
     pub fn apply(&mut self, command: &Command) -> Applied {
-        let epoch = self.epoch;
         let result = legacy::apply(self, command).unwrap_or_else(|| self.try_apply(command));
         let (Ok(applied) | Err(applied)) = result;
         self.forget_ended_moves();
         self.settle_rollbacks();
-        self.settle_backing(epoch);
+        self.settle_backing();
         self.settle_new_copies();
         self.settle_older_copies();
         self.settle_lapses();

@@ -46,7 +46,7 @@ impl MapSpace {
     pub(crate) fn claim(&mut self, step: &PlanStep) {
         let count_all = |all: &[(DiskId, Runs)]| all.iter().map(|(_, runs)| runs.count()).sum();
         let runs: usize = match step {
-            PlanStep::AddScatteredCopy(_, _, runs, _) => runs.count(),
+            PlanStep::AddScatteredCopy(_, _, runs, _) | PlanStep::Widen(_, _, runs) => runs.count(),
             PlanStep::AddScatteredMirror(_, _, all) | PlanStep::Refill(_, all) => count_all(all),
             _ => 0,
         };

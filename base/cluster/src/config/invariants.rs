@@ -57,7 +57,9 @@ impl Config {
 
             self.assert_backing(*id, mirror);
             for member in &mirror.members {
-                let able = self.serves(member.disk) && !self.rollbacks.holds(*id, member.disk);
+                let able = self.serves(member.disk)
+                    && !self.rollbacks.holds(*id, member.disk)
+                    && !mirror.is_narrow(member);
                 match member.state {
                     MemberState::InSync => {}
                     MemberState::Stale { since } => assert!(

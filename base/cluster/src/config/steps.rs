@@ -87,6 +87,8 @@ pub enum PlanStep {
     /// A mirror backs further regions, in these runs of each copy. The copies keep their order. It
     /// needs [`Level::GUARDS`].
     Refill(MirrorId, Vec<(DiskId, Runs)>),
+    /// The copy on a disk gets these runs for the regions that a takeover has brought back.
+    Widen(MirrorId, DiskId, Runs),
 }
 
 /// Why a mirror gets a further copy. The log stores it, so add new ones at the end.
@@ -285,6 +287,7 @@ impl Config {
                 .new_mirror()
                 .is_some_and(|mirror| self.can_add_mirror(&mirror)),
             PlanStep::Refill(mirror, additions) => self.can_refill(*mirror, additions),
+            PlanStep::Widen(mirror, disk, runs) => self.can_widen(*mirror, *disk, runs),
             PlanStep::AddFs { fs, copies, .. } => fs.0 == self.next.fs && *copies > 0,
             PlanStep::Choose(fs, choice) => {
                 self.filesystems.contains_key(fs)
@@ -385,6 +388,7 @@ impl Config {
                     self.widen_copy(*mirror, *disk, runs);
                 }
             }
+            PlanStep::Widen(mirror, disk, runs) => self.widen_and_wake(*mirror, *disk, runs),
             PlanStep::Choose(fs, choice) => {
                 self.classes.choices.insert(*fs, *choice);
             }
@@ -425,11 +429,14 @@ impl Config {
             .mirrors
             .get(&mirror)
             .is_some_and(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
-        let had_copy = self
-            .disks
+        !has_copy && !self.has_waste_of(disk, mirror) && self.serves(disk) && self.stays(disk)
+    }
+
+    /// Whether a disk has earlier places of a mirror that are not cleared.
+    pub(super) fn has_waste_of(&self, disk: DiskId, mirror: MirrorId) -> bool {
+        self.disks
             .get(&disk)
-            .is_some_and(|disk| disk.waste.iter().any(|area| area.mirror == mirror));
-        !has_copy && !had_copy && self.serves(disk) && self.stays(disk)
+            .is_some_and(|disk| disk.waste.iter().any(|area| area.mirror == mirror))
     }
 
     /// Whether a map has free places for exactly these regions of a mirror with `blocks` blocks.

@@ -54,6 +54,7 @@ impl Draft {
     /// Plans all that safety and the classes ask for.
     pub(super) fn repair(&mut self) {
         self.drop_needless();
+        self.widen_narrow_copies();
         self.add_copies();
         // A mirror that lacks a regular copy has kept its stand-in by now.
         self.drop_stand_ins();
@@ -100,7 +101,7 @@ impl Draft {
         self.map_space().spare_runs()
     }
 
-    fn map_space(&self) -> MapSpace {
+    pub(super) fn map_space(&self) -> MapSpace {
         *self.map_space.get_or_init(|| self.config.map_space())
     }
 

@@ -3,7 +3,8 @@
 //!
 //! The leader asks [`next_change`] for the next steps. The order is:
 //!
-//! 1. Drop the copies that a mirror no longer needs (`keep`).
+//! 1. Drop the copies that a mirror no longer needs (`keep`), and find places for the regions
+//!    that a takeover has brought back (`widen`).
 //! 2. Heal: create missing copies. Then drain: replace the copies on disks that do not stay
 //!    (`heal`).
 //! 3. Move other copies to make space for those (`make_space`).
@@ -40,6 +41,7 @@ mod space;
 mod spare;
 mod stand_ins;
 mod trim;
+mod widen;
 
 pub use blanks::accepted_loss;
 pub use foresight::{Healing, Preview, balanced, healing, mended, preview};

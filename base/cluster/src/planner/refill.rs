@@ -168,7 +168,7 @@ impl Draft {
 impl super::space::PoolDisk {
     /// Places further regions of a copy. Each range continues the run before it, or else leads into
     /// the one behind it, if these places are free. The runs then join again.
-    fn runs_beside(&self, present: &Runs, regions: &Regions) -> Option<Runs> {
+    pub(super) fn runs_beside(&self, present: &Runs, regions: &Regions) -> Option<Runs> {
         let mut disk = self.clone();
         let mut runs = Runs::default();
         for range in regions.ranges() {

@@ -1,7 +1,9 @@
 //! Trims and refills of a mirror with four regions, which lies on d2 and d3.
 
 use super::*;
-use crate::config::{Command, CopyRole, Drainee, LostBlockChange, LostRun, PoolCommand, Waste};
+use crate::config::{
+    Command, CopyRole, Drainee, LostBlockChange, LostRun, PlanStep, PoolCommand, Waste,
+};
 use crate::ids::{Incarnation, NodeId};
 use crate::testing::test_config;
 
@@ -306,16 +308,82 @@ fn choose_the_absent_side(config: &mut Config) {
     assert_eq!(map_on(config, ABSENT), map_on(&cluster(), ABSENT));
 }
 
-#[test]
-fn the_other_side_gets_places_or_goes() {
-    let mut full = trimmed_beside_absent();
-    let mut roomy = full.clone();
-    clear(&mut roomy, PRESENT);
-    choose_the_absent_side(&mut roomy);
-    assert_eq!(map_on(&roomy, PRESENT).unwrap().backed(0).count(), 4);
+/// Carries out the next plan, and returns its steps.
+fn follow_planner(config: &mut Config) -> Vec<PlanStep> {
+    let Some(command) = crate::planner::next_change(config) else {
+        return Vec::new();
+    };
+    run(config, command.clone());
+    match command {
+        Command::Pool(PoolCommand::Steps(_, steps)) => steps,
+        other => panic!("{other:?}"),
+    }
+}
 
-    choose_the_absent_side(&mut full);
-    assert_eq!(map_on(&full, PRESENT), None);
+/// Another mirror takes the places that the trim has freed on the present disk.
+fn use_up_freed_places(config: &mut Config) {
+    clear(config, PRESENT);
+    let places = map_on(&cluster(), PRESENT).unwrap();
+    let taker = PlanStep::AddMirror {
+        fs: FS,
+        blocks: 2 * REGION_BLOCKS,
+        areas: vec![(PRESENT, places.addr(REGION_BLOCKS).unwrap())],
+    };
+    assert!(try_step(config, taker));
+}
+
+#[test]
+fn the_other_side_waits_for_cleared_places() {
+    let mut config = trimmed_beside_absent();
+    choose_the_absent_side(&mut config);
+    assert_eq!(follow_planner(&mut config), []);
+    assert!(!try_step(
+        &mut config,
+        PlanStep::Widen(M, PRESENT, runs(1, 1))
+    ));
+
+    clear(&mut config, PRESENT);
+    follow_planner(&mut config);
+    assert_eq!(map_on(&config, PRESENT).unwrap().backed(0).count(), 4);
+}
+
+#[test]
+fn the_other_side_goes_without_places() {
+    let mut config = trimmed_beside_absent();
+    use_up_freed_places(&mut config);
+    choose_the_absent_side(&mut config);
+    assert!(follow_planner(&mut config).contains(&PlanStep::DropCopy(M, PRESENT)));
+}
+
+/// The present disk returns as an image from before the absence, so the dead disk takes over.
+#[test]
+fn an_image_outlasts_a_dead_successor() {
+    use crate::config::{Comparison, Gap, Position, Rollback, RollbackCommand};
+    let mut config = trimmed_beside_absent();
+    use_up_freed_places(&mut config);
+    let after = Position {
+        epoch: Epoch(1),
+        sequence: 5,
+    };
+    let until = config.epoch;
+    let rollback = Rollback {
+        gap: Gap { after, until },
+        lost: Epoch(1),
+        recovered: Epoch(1),
+        witnesses: [].into(),
+    };
+    let comparison = Comparison {
+        rollbacks: [(PRESENT, rollback)].into(),
+        ..Comparison::default()
+    };
+    let compared = RollbackCommand::Compared(config.epoch, comparison);
+    run(&mut config, Command::Pool(PoolCommand::Rollbacks(compared)));
+    assert_eq!(config.in_sync_disks(M), [ABSENT]);
+
+    follow_planner(&mut config);
+    let give_up = config.command_to_give_up(Drainee::Disk(ABSENT));
+    run(&mut config, give_up);
+    assert_eq!(config.in_sync_disks(M), [PRESENT]);
 }
 
 #[test]
