@@ -7,6 +7,7 @@
 use cluster::config::{Config, FsInfo, Member, MemberState};
 use cluster::{DiskId, Epoch, NodeId, VecMap, VecSet};
 use reports::status::node_name;
+use std::ops::Range;
 use std::path::PathBuf;
 
 /// The facts that a given disk states about itself.
@@ -99,12 +100,18 @@ fn flaw(config: &Config, disk: DiskId, given: &Given) -> Option<String> {
             "the log of {name} is damaged, so files may lack their last changes"
         ));
     }
-    let expected = config.nodes.get(&config.node_of(disk)?)?.recovered;
-    let epoch = given.epoch.filter(|epoch| *epoch < expected)?;
+    let Range { start, end } = epochs_lacking(config, disk, given)?;
     Some(format!(
         "{name} is an old image: it ends in epoch {}, but the cluster used it in epoch {}",
-        epoch.0, expected.0
+        start.0, end.0
     ))
+}
+
+/// If a disk is an old image: from its last epoch to the last one in which the cluster used it.
+pub(super) fn epochs_lacking(config: &Config, disk: DiskId, given: &Given) -> Option<Range<Epoch>> {
+    let expected = config.nodes.get(&config.node_of(disk)?)?.recovered;
+    let last = given.epoch.filter(|epoch| *epoch < expected)?;
+    Some(last..expected)
 }
 
 /// Whether the cluster could begin an epoch that leaves no trace on the given disks.

@@ -115,8 +115,8 @@ impl Disks {
             .collect()
     }
 
-    /// The copies of a mirror on the given disks, each with its map. Copies that are
-    /// out of date count only if there is no current one.
+    /// The copies of a mirror on the given disks, each with its map. Copies that are out of
+    /// date, and old images, count only if there is no current one.
     fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, &CopyMap)> {
         let members = self
             .config
@@ -128,9 +128,19 @@ impl Disks {
         let members = members
             .iter()
             .filter(|m| !is_current || m.state == MemberState::InSync);
-        members
-            .filter_map(|m| Some((self.readers.get(&m.disk)?, &m.map)))
-            .collect()
+        let mut given = Vec::from_iter(members.filter(|m| self.readers.contains_key(&m.disk)));
+
+        // A refilled region begins at version 0 again, so an image's old blocks would win there.
+        if is_current && given.iter().any(|copy| !self.is_old_image(copy.disk)) {
+            given.retain(|copy| !self.is_old_image(copy.disk));
+        }
+        let with_readers = given.into_iter().map(|m| (&self.readers[&m.disk], &m.map));
+        with_readers.collect()
+    }
+
+    fn is_old_image(&self, disk: DiskId) -> bool {
+        let given = self.given.get(&disk);
+        given.is_some_and(|given| age::epochs_lacking(&self.config, disk, given).is_some())
     }
 
     fn has_current(&self, mirror: MirrorId) -> bool {

@@ -42,7 +42,7 @@ impl Disks {
         let mut copies = Vec::new();
         let info = self.config.mirrors.get(&mirror);
         for copy in info.into_iter().flat_map(|info| &info.members) {
-            if copy.state != MemberState::InSync
+            if (copy.state != MemberState::InSync || self.is_old_image(copy.disk))
                 && let Some(reader) = self.readers.get(&copy.disk)
             {
                 copies.push((reader, &copy.map));
