@@ -8,6 +8,8 @@ use super::{Applied, Config, Level, PlanStep, Runs, refuse};
 use crate::ids::DiskId;
 use crate::planted::{self, Bug};
 
+/// The runs that one range adds to a mirror with two copies, with its waste.
+const RUNS_OF_A_TRIM: usize = 4;
 /// The bytes on a disk of the formats 1 and 2, and on the smallest one.
 const CONFIG_SPACE_MIN: u64 = 12 << 10;
 /// An upper estimate of the bytes of a run, and of those of the waste that it leaves.
@@ -76,8 +78,8 @@ impl Config {
             && self.claimed_bytes() > CONFIG_SPACE_MIN / 4
     }
 
-    /// The space for the maps. A disk that is away and has never reported must not hold up the
-    /// healing.
+    /// The space for the maps. A disk that leaves does not count, nor one that is away and has
+    /// never reported.
     pub(crate) fn map_space(&self) -> MapSpace {
         if self.level < Level::GUARDS {
             return MapSpace::default();
@@ -86,11 +88,18 @@ impl Config {
             let reported = self.config_space.get(disk).copied();
             reported.or(self.serves(*disk).then_some(CONFIG_SPACE_MIN))
         };
-        let least = self.disks.keys().filter_map(space_of).min();
+        let staying = self.disks.keys().filter(|disk| self.stays(**disk));
+        let least = staying.filter_map(space_of).min();
         MapSpace {
             bytes: least.unwrap_or(CONFIG_SPACE_MIN),
             claimed_bytes: self.claimed_bytes(),
         }
+    }
+
+    /// Whether the maps have no space for the runs of a further trim.
+    #[must_use]
+    pub fn has_full_maps(&self) -> bool {
+        self.level >= Level::GUARDS && self.map_space().spare_runs() < RUNS_OF_A_TRIM
     }
 
     pub(super) fn note_config_space(&mut self, disk: DiskId, bytes: u64) -> Result<(), Applied> {

@@ -74,7 +74,8 @@ impl PoolDisk {
         Some(parts)
     }
 
-    /// The map for a new copy of a mirror, with at most `runs_max` runs.
+    /// The map for a new copy of a mirror. It lies in one gap, or has at most `runs_max` runs. So a
+    /// small disk's copy of the configuration never keeps a mirror from its second copy.
     pub(super) fn map_for(
         &self,
         mirror: &MirrorInfo,
@@ -87,8 +88,9 @@ impl PoolDisk {
             return Some(CopyMap::contiguous(place.start * REGION));
         }
 
+        let is_in_one_gap = places.len() == 1;
         let runs = Runs::laying(&mirror.backed(), places)?;
-        (runs.count() <= runs_max()).then(|| CopyMap::scattered(runs))
+        (is_in_one_gap || runs.count() <= runs_max()).then(|| CopyMap::scattered(runs))
     }
 
     pub(super) fn has_gap_for(&self, area: &Range<u64>) -> bool {
