@@ -15,10 +15,11 @@
 //! Excludes: the proof that a region is empty (`sld`), and the choice of the regions (`planner`).
 
 use super::{
-    Absentees, Applied, BlockSpan, Config, CopyMap, Level, Member, MemberState, MirrorInfo, REGION,
-    RegionSet, Regions, Runs, refuse,
+    Absentees, Applied, BlockSpan, Command, Config, CopyMap, Level, Member, MemberState,
+    MirrorInfo, NodeInfo, PoolCommand, REGION, RegionSet, Regions, Runs, refuse,
 };
-use crate::ids::{BlockNo, DiskId, Epoch, FsId, MirrorId, REGION_BLOCKS, Revision};
+use crate::VecSet;
+use crate::ids::{BlockNo, DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
 use crate::planted::{self, Bug};
 
 impl MirrorInfo {
@@ -90,6 +91,50 @@ impl Config {
     pub fn was_trimmed_after(&self, mirror: MirrorId, epoch: Epoch) -> bool {
         let last = self.unpromised_trims.get(&mirror);
         self.is_released(mirror) || last.is_some_and(|last| *last > epoch)
+    }
+
+    /// Whether a file system has kept its copies and its regions since an earlier configuration,
+    /// and no node or disk has come or gone. Growth and other file systems' trims begin epochs too,
+    /// but disturb no repair.
+    #[must_use]
+    pub fn is_undisturbed_since(&self, earlier: &Config, fs: FsId) -> bool {
+        let has_same_nodes = || {
+            let life = |(id, node): (&NodeId, &NodeInfo)| (*id, node.up, node.changed);
+            self.nodes
+                .iter()
+                .map(life)
+                .eq(earlier.nodes.iter().map(life))
+        };
+        let is_kept = |(id, old): (&MirrorId, &MirrorInfo)| {
+            let serves_alike = |copy: &Member| self.serves(copy.disk) == earlier.serves(copy.disk);
+            self.mirrors.get(id).is_none_or(|new| {
+                new.has_same_copies(old)
+                    && new.backed().covers(&old.backed())
+                    && new.members.iter().all(serves_alike)
+            })
+        };
+        let mut own = earlier.mirrors.iter().filter(|(_, mirror)| mirror.fs == fs);
+
+        self.epoch == earlier.epoch
+            || has_same_nodes()
+                && self.rollbacks.synced == earlier.rollbacks.synced
+                && self.last_revert(fs) == earlier.last_revert(fs)
+                && own.all(is_kept)
+    }
+
+    /// The configuration as it would be after a file system has given its empty space back.
+    #[must_use]
+    pub fn as_if_trimmed(&self, mirrors: VecSet<MirrorId>, regions: &RegionSet) -> Config {
+        let mut after = self.clone();
+        let revision = after.revision();
+        after.apply(&Command::Pool(PoolCommand::Release { revision, mirrors }));
+
+        let mut regions = regions.clone();
+        regions.retain(|mirror, _| after.mirrors.contains_key(&mirror));
+        let regions = after.affordable(&regions);
+        let revision = after.revision();
+        after.apply(&Command::Pool(PoolCommand::Trim { revision, regions }));
+        after
     }
 
     /// Selects those of some regions that a file system can give back together, if they are empty.

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - It replaces nothing while a copy is missing, since that copy may still be good.
 //! - It destroys no older version of lost metadata, unless the administrator has chosen that.
-//! - It changes things within one epoch only. Moves of copies start epochs, so it waits for them.
+//! - It changes things only while no node or copy comes or goes. So it waits for moves of copies.
 
 pub(super) mod repaired_files;
 pub(super) mod unreadable;
@@ -167,38 +167,38 @@ impl DamageTopic {
             return Ok(checked.report().await);
         }
 
-        let (epoch, _lock) = self.lock_for_repair(&checked.fs, id, name, answers).await?;
-        Box::pin(self.repair_in_epoch(epoch, name, checked, older, answers)).await
+        let (start, _lock) = self.lock_for_repair(&checked.fs, id, name, answers).await?;
+        Box::pin(self.repair_from(&start, name, checked, older, answers)).await
     }
 
-    /// Waits until no copies move, and takes the collector's lock. Returns the epoch for the repair
-    /// and the lock. The collector must not run, because it would mistake inodes without an entry
-    /// for lost ones.
+    /// Waits until no copies move, and takes the collector's lock. Returns the configuration at the
+    /// repair's start, and the lock. The collector must not run, because it would mistake inodes
+    /// without an entry for lost ones.
     async fn lock_for_repair(
         &self,
         fs: &FileSystem,
         id: FsId,
         name: &str,
         answers: &Answers,
-    ) -> Outcome<(Epoch, sld::TokenSet)> {
+    ) -> Outcome<(Arc<Config>, sld::TokenSet)> {
         loop {
-            let epoch = self.until_copies_rest(id, name, answers).await?;
+            let start = self.until_copies_rest(id, name, answers).await?;
             match lock_collector(fs, id, name).await {
                 // After a revert has closed mirrors, the automatic repair takes the same lock.
                 Err(_) if !self.base.config().suspects(id).is_empty() => {
                     tell(answers)("waiting for the automatic repair", 0, 1)
                 }
-                task_lock => return Ok((epoch, task_lock?)),
+                task_lock => return Ok((start, task_lock?)),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Repairs the findings of a check, and reports the changes and the remaining damage. It makes
-    /// changes only while the cluster stays in `epoch`. The caller must hold the collector's lock.
-    async fn repair_in_epoch(
+    /// changes only while the copies stay as in `start`. The caller must hold the collector's lock.
+    async fn repair_from(
         &self,
-        epoch: Epoch,
+        start: &Config,
         name: &str,
         checked: Checked,
         older: Option<OlderVersions>,
@@ -213,13 +213,13 @@ impl DamageTopic {
         } = checked;
         let fs = fs.for_purpose(sld::Purpose::Repair);
         let failed = |error| failed_repair(name, error);
-        let is_same_epoch = || self.base.config().epoch == epoch;
+        let is_undisturbed = || self.base.config().is_undisturbed_since(start, id);
         let progress = &mut tell(answers);
         let mut log = RepairLog::default();
         let mut files = RepairedFiles::new(self, name, &fs);
 
         // A copy that has returned since the check may have brought older versions.
-        if began != epoch {
+        if began != start.epoch {
             hurt = self.hurt_files(id, name, &fs, answers).await?;
         }
         if hurt.is_uncertain {
@@ -242,14 +242,14 @@ impl DamageTopic {
                 name,
                 &fs,
                 found,
-                &is_same_epoch,
+                &is_undisturbed,
                 &mut files,
                 progress,
             )
             .await
             .map_err(failed)?;
             hurt = self.hurt_files(id, name, &fs, answers).await?;
-            if round == Round::AfterFreeing || !is_same_epoch() {
+            if round == Round::AfterFreeing || !is_undisturbed() {
                 break;
             }
             let freed = self
@@ -280,9 +280,14 @@ impl DamageTopic {
         Ok(report)
     }
 
-    /// Waits for moves of copies, and returns the epoch after them. Refuses if the file system
-    /// lacks a current copy.
-    async fn until_copies_rest(&self, id: FsId, name: &str, answers: &Answers) -> Outcome<Epoch> {
+    /// Waits for moves of copies, and returns the configuration after them. Refuses if the file
+    /// system lacks a current copy.
+    async fn until_copies_rest(
+        &self,
+        id: FsId,
+        name: &str,
+        answers: &Answers,
+    ) -> Outcome<Arc<Config>> {
         let mut note = Some(
             "the repair waits while the cluster moves copies; 'pulsar balance stop' prevents \
              further moves",
@@ -290,7 +295,7 @@ impl DamageTopic {
         while !answers.is_closed() {
             let config = self.base.config();
             match Copies::of(&config, id) {
-                Copies::Ready => return Ok(config.epoch),
+                Copies::Ready => return Ok(config),
                 Copies::Missing(nodes) => {
                     bail!(
                         "{name} has copies that are missing or out of date, on {}. They may still \

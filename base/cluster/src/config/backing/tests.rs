@@ -197,6 +197,23 @@ fn refills_wait_for_all_clearing() {
 }
 
 #[test]
+fn growth_disturbs_no_repair() {
+    let before = trimmed_and_cleared();
+    let mut config = before.clone();
+    assert!(refill(&mut config, 1, [1, 5]));
+    assert!(config.is_undisturbed_since(&before, FS));
+    assert!(!before.is_undisturbed_since(&cluster(), FS), "its own trim");
+
+    run(&mut config, Command::DiskMissing { disk: ABSENT });
+    assert!(!config.is_undisturbed_since(&before, FS));
+    run(&mut config, Command::DiskFound { disk: ABSENT });
+    let copies = Vec::from_iter([MirrorId(1), M].map(|mirror| (mirror, ABSENT)));
+    let epoch = config.epoch;
+    run(&mut config, Command::MembersSynced { copies, epoch });
+    assert!(!config.is_undisturbed_since(&before, FS));
+}
+
+#[test]
 fn the_log_refuses_wrong_refills() {
     let mut config = trimmed_and_cleared();
     assert!(!refill(&mut config, 0, [1, 5]), "backed");
