@@ -10,6 +10,9 @@ use std::ops::Range;
 
 /// With space for this many extensions, the next one can choose its places freely.
 const AMPLE: u64 = 2;
+/// A writer waits for the zeroing of at most so many regions for each mirror of an extension. The
+/// zeroing is faster than the writer, so each further extension finds more.
+const AWAITED_REGIONS_MAX: u64 = 8;
 /// The most ranges in one trim. That bounds its promises and its command.
 const RANGES_MAX: usize = 4096;
 
@@ -81,7 +84,8 @@ impl Config {
         let (mirrors, regions) = self.extension(part, self.size_of_part(part));
         let now = self.space_for(part);
         let soon = self.space_soon_for(part);
-        if now < soon.min(AMPLE * mirrors * regions * REGION) {
+        let enough = AMPLE * mirrors * regions.min(AWAITED_REGIONS_MAX) * REGION;
+        if now < soon.min(enough) {
             return true;
         }
 
@@ -210,6 +214,13 @@ impl Config {
         self.lacking().next().is_some()
             || self.misplaced_blocks().keys().any(competes)
             || parts.any(|other| other != part && competes(&other) && self.runs_short(other))
+    }
+
+    /// Whether the pool keeps a file system from its next extension, and not its own limit.
+    #[must_use]
+    pub fn lacks_pool_space(&self, fs: FsId) -> bool {
+        let mut parts = self.parts_of(fs).into_iter();
+        self.filesystems.contains_key(&fs) && parts.any(|part| self.runs_short(part))
     }
 
     /// Whether its class lacks the space for a part's next extension.

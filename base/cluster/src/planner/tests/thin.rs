@@ -167,6 +167,41 @@ fn small_disks_keep_space_for_healing() {
 }
 
 #[test]
+fn full_maps_prevent_no_healing() {
+    let mut config = once_full(&[272; 3], 10);
+    report_space(&mut config, 0);
+    assert!(config.has_full_maps());
+
+    assert!(lose(&mut config, NodeId(2)));
+    assert_eq!(mended(&config).lacking().next(), None);
+}
+
+/// Three disks of 4 TB were full, and half of the files are gone.
+#[test]
+fn writers_await_little_of_a_long_zeroing() {
+    let mut config = pooled(&[60_000; 3]);
+    report_space(&mut config, CONFIG_SPACE);
+    fill(&mut config);
+    let all = backed(&config);
+    let halves = all
+        .iter()
+        .map(|(mirror, own)| (mirror, own.first(own.count() / 2)));
+    let regions = RegionSet::from_iter(halves);
+    let revision = config.revision();
+    assert!(pool(&mut config, PoolCommand::Trim { revision, regions }));
+
+    let mut areas = 0;
+    while config.is_early_to_extend(FS) {
+        for disk in Vec::from_iter(config.disks.keys().copied()) {
+            let area = *config.waste_to_clear(disk).next().expect("more waste");
+            assert!(run(&mut config, Command::AreaCleared { disk, area }));
+        }
+        areas += 1;
+    }
+    assert_eq!(areas, 1);
+}
+
+#[test]
 fn an_extension_stays_and_nothing_swings() {
     let mut config = pooled(&[1000; 3]);
     report_space(&mut config, CONFIG_SPACE);
