@@ -251,8 +251,11 @@ impl Commands {
                 setting,
                 dry_run,
             } => say(node.space.fs_set(&fs, setting, dry_run, answers).await),
-            Request::FsTrim { fs, dry_run } => say(node.space.fs_trim(&fs, dry_run).await),
             Request::FsCompact(fs, order) => self.compact_in_full(fs, order, answers).await,
+            Request::FsTrim { fs, dry_run } => {
+                let trim = Box::pin(node.space.fs_trim(&fs, dry_run));
+                say(node.space.with_trim_progress(&fs, answers, trim).await)
+            }
 
             Request::KnowsHiddenRoots => Ok(self.prepare_for_mount()),
             Request::Mount {

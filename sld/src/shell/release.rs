@@ -18,7 +18,7 @@ use super::lease::object;
 use crate::api::{DiskError, ObjectId};
 use crate::blocks::allocator::RegionId;
 use crate::planted::Bug;
-use cluster::config::{Absentees, Level, PoolCommand};
+use cluster::config::{Absentees, Level, PoolCommand, Regions};
 use cluster::{
     BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision, VecMap, VecSet,
 };
@@ -31,6 +31,10 @@ use std::time::Duration;
 const PROMISE_MAX: Duration = Duration::from_secs(5);
 /// The pause before a node proposes the end of a revision again.
 const RETRY: Duration = Duration::from_millis(500);
+
+/// A proof by tags ends after it has found so many empty regions. That takes seconds, and the
+/// healing should not wait for the hours that a whole disk may need.
+pub(super) const TAGGED_REGIONS_MAX: u64 = 1024;
 
 /// The promise to allocate nothing in some mirrors until a revision ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,24 +272,35 @@ impl DiskShared {
     }
 
     /// Leaves out mirrors with a single current copy whose tags show blocks in use. No second
-    /// bitmap would reveal a damaged one there.
+    /// bitmap would reveal a damaged one there. It also leaves out those that must wait for the
+    /// next call.
     async fn without_tagged(&self, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
         let config = self.config();
         let mut untagged = mirrors.clone();
+        let mut empty_regions = 0;
         for (id, mirror) in config
             .mirrors
             .iter()
             .filter(|(id, _)| mirrors.contains(id) && config.in_sync_disks(**id).len() == 1)
         {
-            for region in mirror.backed().numbers() {
-                if !self.has_free_tags(*id, region).await {
-                    untagged.remove(id);
-                    break;
-                }
+            let backed = mirror.backed();
+            if empty_regions < TAGGED_REGIONS_MAX && self.has_only_free_tags(*id, &backed).await {
+                empty_regions += backed.count();
+            } else {
+                untagged.remove(id);
             }
         }
 
         untagged
+    }
+
+    async fn has_only_free_tags(&self, mirror: MirrorId, regions: &Regions) -> bool {
+        for region in regions.numbers() {
+            if !self.has_free_tags(mirror, region).await {
+                return false;
+            }
+        }
+        true
     }
 
     /// Reads the tags of a region, and returns whether all call their blocks free.

@@ -10,7 +10,7 @@
 //! Excludes: the messages between the nodes, and the choice of the regions (both in `node`).
 
 use super::disk::{DiskShared, PulsarDisk};
-use super::release::ReleaseError;
+use super::release::{ReleaseError, TAGGED_REGIONS_MAX};
 use super::view::Scope;
 use crate::api::DiskError;
 use cluster::config::{Absentees, Level, PoolCommand, RegionSet, Regions};
@@ -170,22 +170,25 @@ impl DiskShared {
     }
 
     /// Reads the tags of the regions whose only current copy has not confirmed its bitmap, and
-    /// leaves out those with blocks in use. That can take longer than a promise lasts.
+    /// leaves out those with blocks in use, or that must wait for the next call. That can take
+    /// longer than a promise lasts.
     async fn without_tagged_regions(&self, regions: RegionSet) -> RegionSet {
         let config = self.config();
         let mut on_one_copy = regions.clone();
         on_one_copy.retain(|mirror, _| config.in_sync_disks(mirror).len() == 1);
         let unconfirmed = &on_one_copy - &self.proven_empty(&on_one_copy).await;
 
-        let mut tagged = Vec::new();
-        for (mirror, own) in unconfirmed.iter() {
-            for region in own.numbers() {
-                if !self.has_free_tags(mirror, region).await {
-                    tagged.push((mirror, region..region + 1));
-                }
+        let mut untagged = Vec::new();
+        let all = unconfirmed.iter();
+        for (mirror, region) in all.flat_map(|(id, own)| own.numbers().map(move |at| (id, at))) {
+            if untagged.len() as u64 == TAGGED_REGIONS_MAX {
+                break;
+            }
+            if self.has_free_tags(mirror, region).await {
+                untagged.push((mirror, region..region + 1));
             }
         }
-        &regions - &RegionSet::of_ranges(tagged)
+        &regions - &(&unconfirmed - &RegionSet::of_ranges(untagged))
     }
 
     /// Those of some regions that all current copies show empty.

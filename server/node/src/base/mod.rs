@@ -12,6 +12,7 @@ pub(crate) mod jobs;
 pub(crate) mod notice;
 pub(crate) mod peers;
 pub(crate) mod questions;
+pub(crate) mod space_claims;
 pub(crate) mod task_locks;
 pub(crate) mod waits;
 
@@ -20,6 +21,7 @@ use crate::base::history::log::HistoryLog;
 use crate::base::host::Host;
 use crate::base::peers::{Answerer, Peers, Prober, Stepper};
 use crate::base::questions::Reply;
+use crate::base::space_claims::SpaceClaims;
 use cluster::config::{Applied, Command, Config, Level, NodeInfo};
 use cluster::{Cluster, FsId, Incarnation, NodeId, ProposeError, VecMap};
 use consensus::raft::Quorum;
@@ -103,6 +105,7 @@ pub struct NodeBase {
     pub(crate) deciders: Deciders,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) clocks: Clocks,
+    pub(crate) space_claims: Arc<SpaceClaims>,
     /// The name in this node's identity.
     pub name: OnceLock<String>,
     history: Mutex<HistoryLog>,
@@ -139,6 +142,7 @@ impl NodeBase {
             events: Arc::new(EventLog::new(wall_clock(host.clone()).into())),
             deciders,
             clocks: Clocks::load(&*host),
+            space_claims: Arc::new(SpaceClaims::new()),
             host,
             name: OnceLock::new(),
             history: Mutex::default(),

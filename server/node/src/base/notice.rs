@@ -1,6 +1,7 @@
 //! Notices that concern a whole node. They travel as notices about tasks that no file system has.
 
 use crate::base::NodeBase;
+use crate::base::space_claims::Claimant;
 use cluster::config::EventPeriod;
 use cluster::{FsId, NodeId};
 use fs::quota::Who;
@@ -98,12 +99,18 @@ impl NodeBase {
         self.notices.tell(notice.object()).await;
     }
 
-    /// A function with which a lower layer announces a notice.
-    pub(crate) fn announcer(&self, notice: Notice) -> sld::Recall {
+    /// A function with which a file system seeks space before it refuses a call: in the removed
+    /// files of other nodes, and in the empty regions of other file systems.
+    pub(crate) fn space_seeker(&self, fs: FsId) -> sld::Recall {
         let notices = self.notices();
+        let claims = self.space_claims.clone();
         Box::new(move || {
             let notices = notices.clone();
-            Box::pin(async move { notices.tell(notice.object()).await })
+            let claims = claims.clone();
+            Box::pin(async move {
+                let frees = notices.tell(Notice::Free(fs).object());
+                tokio::join!(frees, claims.claim(Claimant::Writer(fs)));
+            })
         })
     }
 

@@ -95,7 +95,7 @@ impl MountTopic {
 
         fs.on_recall(base.recaller(id));
         fs.set_feed(base.feeds.open(id, base.sld.disk(id)));
-        base.sld.disk(id).on_lack(base.announcer(Notice::Free(id)));
+        base.sld.disk(id).on_lack(base.space_seeker(id));
         base.spawn(prefetch(fs.clone(), id, base.cluster.view()));
         Ok(fs)
     }

@@ -2,10 +2,11 @@
 //! first. That shows what the command will move and what is at risk, and a refused command changes
 //! nothing.
 
+use crate::base::space_claims::Claimant;
 use crate::base::{Answers, in_full};
 use crate::damage::loss_now;
 use crate::redundancy::RedundancyTopic;
-use cluster::config::{Command, Config};
+use cluster::config::{Absentees, Command, Config};
 use cluster::planner::{self, Preview};
 use cluster::{MirrorId, VecSet};
 use failure::{Failure, Outcome};
@@ -82,14 +83,21 @@ impl RedundancyTopic {
         how: How,
         answers: &Answers,
     ) -> Outcome<Option<VecSet<MirrorId>>> {
-        let before = self.base.config();
+        let mut before = self.base.config();
         let command = keeping_sole_copies(&before, command);
         departures::protect_copies(&before, &self.base.cluster.findings(), &command)?;
+        let mut preview = planner::preview(&before, &command);
+        if preview.is_err()
+            && let Some(trimmed) = self.trim_for(&command, how).await
+        {
+            before = trimmed;
+            preview = planner::preview(&before, &command);
+        }
         let Preview {
             after,
             mirrors,
             end,
-        } = planner::preview(&before, &command).map_err(Failure::new)?;
+        } = preview.map_err(Failure::new)?;
 
         let mut notes = class_moves(&before, &end);
         notes.extend(consequences(&before, &after));
@@ -121,6 +129,32 @@ impl RedundancyTopic {
         })
         .await?;
         Ok(Some(mirrors))
+    }
+
+    /// Takes the file systems' empty space back, if a refused command needs nothing else. Returns
+    /// the configuration after that, which a dry run only imagines.
+    async fn trim_for(&self, command: &Command, how: How) -> Option<Arc<Config>> {
+        let config = self.base.config();
+        let nobody = Absentees::default();
+        // A vacancy waits for its mirrors, and an absent node would not promise anything.
+        if config.absentees() != nobody {
+            return None;
+        }
+
+        let mut imagined = Config::clone(&config);
+        for &fs in config.filesystems.keys() {
+            if !self.damage.keeps_remains(fs) && config.may_shrink(fs, &nobody) {
+                let vacancy = self.base.sld().disk(fs).vacancy(&nobody).await.ok()?;
+                imagined = imagined.as_if_trimmed(vacancy.mirrors, &vacancy.regions);
+            }
+        }
+        planner::preview(&imagined, command).ok()?;
+
+        if how.dry_run {
+            return Some(Arc::new(imagined));
+        }
+        self.base.space_claims.claim(Claimant::Command).await;
+        Some(self.base.config())
     }
 
     /// Proposes the command that `plan` makes, and plans again if another change has come first.

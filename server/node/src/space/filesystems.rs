@@ -153,10 +153,9 @@ impl SpaceTopic {
         answers: &Answers,
     ) -> Outcome<bool> {
         let fs = find_fs(&self.base.config(), name)?;
-        if let Some(bytes) = limit
-            && let Some(text) = self
-                .trim_to(fs, bytes.div_ceil(BLOCK_SIZE as u64), dry_run)
-                .await?
+        let trim_to = |bytes: u64| self.trim_to(fs, bytes.div_ceil(BLOCK_SIZE as u64), dry_run);
+        if let Some(trim) = limit.map(trim_to)
+            && let Some(text) = self.with_trim_progress(name, answers, trim).await?
         {
             let _ = answers.send(Answer::Note { text }).await;
             if dry_run {

@@ -62,6 +62,7 @@ impl SpaceTopic {
     /// Starts the background tasks for trims, quotas and tenancies.
     pub(crate) fn keep_up(self: &Arc<Self>) {
         self.base.spawn(self.clone().trim_regularly());
+        self.base.spawn(self.clone().serve_claims());
         self.base
             .spawn(self.base.clone().run_jobs::<QuotaJob>(self.clone()));
         self.base.spawn(self.clone().follow_tenancies());

@@ -1,4 +1,5 @@
-//! Gives empty space back to the pool: regularly, for `fs trim`, and for a lower limit.
+//! Gives empty space back to the pool: regularly, for `fs trim`, for a lower limit, and for
+//! whatever lacks space.
 //!
 //! Invariant: a trim does without an absent node or disk only for `fs trim`, or if that member is
 //! overdue and the healing lacks space. The node may have unwritten changes in empty space, and a
@@ -6,11 +7,12 @@
 //!
 //! Excludes: the proof that space is empty (`sld`), and how much a file system keeps (`cluster`).
 
+mod claims;
 mod pace;
 mod regions;
 
-use crate::base::find_fs;
 use crate::base::questions::PromiseReply;
+use crate::base::{Answers, find_fs, tell};
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, Config, Level};
 use cluster::ids::REGION_BLOCKS;
@@ -29,6 +31,8 @@ use std::time::Duration;
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a command starts again after another change has ended the revision.
 const TRIES: u32 = 5;
+/// The interval between two reports of a command's progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 type Mirrors = VecSet<MirrorId>;
 
@@ -63,6 +67,22 @@ fn foreseen_gain(config: &Config, fs: FsId, vacancy: Vacancy, excused: &Absentee
 
     let blocks = config.blocks_in(&mirrors) + config.trimmable_of(fs, &regions, excused).blocks();
     blocks.min(config.size_of(fs).saturating_sub(config.reserve_of(fs)))
+}
+
+/// Explains why a file system gives no more space back.
+fn reason_to_keep(config: &Config, fs: FsId) -> &'static str {
+    let is_unconfirmed = |id: &MirrorId| !config.has_all_copies(*id) || config.may_have_holes(*id);
+    let mirrors = config.filesystems.get(&fs).map(|info| &info.mirrors);
+    if config.level < Level::GUARDS {
+        "files use each of its mirrors, and smaller parts go back only once all nodes are upgraded"
+    } else if config.has_full_maps() {
+        "the smallest disk has no space to record further gaps; remove the disks of at most \
+         256 MiB, and replace those that are older than version 1.0"
+    } else if mirrors.into_iter().flatten().any(is_unconfirmed) {
+        "each part of it is in use, or has a copy to update"
+    } else {
+        "files use each part of it"
+    }
 }
 
 impl SpaceTopic {
@@ -114,6 +134,51 @@ impl SpaceTopic {
         );
         self.announce_trim(fs, blocks);
         Ok(blocks)
+    }
+
+    /// Repeats `release` until no more mirrors go, because a proof by tags covers only some.
+    async fn release_all(
+        &self,
+        fs: FsId,
+        mirrors: &Mirrors,
+        excused: &Absentees,
+    ) -> Result<u64, ReleaseError> {
+        let mut blocks = 0;
+        let mut tries = 1;
+        loop {
+            match self.release(fs, mirrors, excused).await {
+                Ok(0) => return Ok(blocks),
+                Ok(more) => blocks += more,
+                Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Runs a command's trim, and tells its client how much has gone back so far. Beside an absent
+    /// disk, a trim reads tags for a long time.
+    pub async fn with_trim_progress<T>(
+        &self,
+        name: &str,
+        answers: &Answers,
+        trim: impl Future<Output = T>,
+    ) -> T {
+        let size = || {
+            let config = self.base.config();
+            config
+                .fs_named(name)
+                .map_or(0, |(fs, _)| config.size_of(fs))
+        };
+        let size_before = size();
+
+        let mut trim = std::pin::pin!(trim);
+        loop {
+            if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut trim).await {
+                return result;
+            }
+            let given = shown(size_before.saturating_sub(size()));
+            tell(answers)(&format!("trimming {name}: {given} so far"), 0, 0);
+        }
     }
 
     /// The absent members for which the regular trim does not wait.
@@ -191,21 +256,17 @@ impl SpaceTopic {
 
         self.finish_removals().await;
         let disk = self.base.sld().disk(fs);
-        let mut tries = 1;
-        let given = loop {
-            let vacancy = disk.vacancy(excused).await.context(|| what.clone())?;
-            if dry_run {
-                return Ok(foreseen_gain(&self.base.config(), fs, vacancy, excused));
-            }
-            match self.release(fs, &vacancy.mirrors, excused).await {
-                Ok(of_mirrors) => {
-                    let trimmed = self.trim_all_regions(fs, vacancy.regions, excused).await;
-                    break trimmed.map(|of_regions| of_mirrors + of_regions);
-                }
-                Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
-                Err(error) => break Err(error),
-            }
-        };
+        let vacancy = disk.vacancy(excused).await.context(|| what.clone())?;
+        if dry_run {
+            return Ok(foreseen_gain(&self.base.config(), fs, vacancy, excused));
+        }
+
+        let given: Result<u64, ReleaseError> = async {
+            let of_mirrors = self.release_all(fs, &vacancy.mirrors, excused).await?;
+            let of_regions = self.trim_all_regions(fs, vacancy.regions, excused).await?;
+            Ok(of_mirrors + of_regions)
+        }
+        .await;
         match given {
             Ok(blocks) => Ok(blocks),
             Err(error) => bail!("{what}: {error}; see 'pulsar status', and try again"),
@@ -255,8 +316,8 @@ impl SpaceTopic {
                 shown(reserve)
             ),
             0 => format!(
-                "file system {name} keeps its {size}: each part of it is in use, or has a copy to \
-                 update"
+                "file system {name} keeps its {size}: {}",
+                reason_to_keep(&config, fs)
             ),
             _ if dry_run => {
                 format!(
@@ -302,9 +363,10 @@ impl SpaceTopic {
             .saturating_sub(if dry_run { blocks } else { 0 });
         if kept > limit {
             let kept = shown(kept);
+            let reason = reason_to_keep(&self.base.config(), fs);
             bail!(
-                "{name} cannot shrink below {kept}, because files use each part of it; choose \
-                 at least that, or remove files"
+                "{name} cannot shrink below {kept}, because {reason}; choose at least that, or \
+                 remove files"
             );
         }
 

@@ -14,6 +14,8 @@ const BURST: u32 = 6;
 pub(super) enum Urgency {
     Leisurely,
     Urgent,
+    /// Data has too few copies until then, which matters more than the cost of epochs.
+    ForHealing,
 }
 
 /// The recent trims of one file system.
@@ -21,20 +23,24 @@ pub(super) enum Urgency {
 pub(super) struct TrimPace {
     /// When they will all have had their intervals.
     rested_at: Option<Instant>,
+    /// Whether the last one gave nothing back. Its regions may look empty for good.
+    was_in_vain: bool,
 }
 
 impl TrimPace {
     pub(super) fn allows(&self, urgency: Urgency, now: Instant) -> bool {
         let advance = match urgency {
             Urgency::Leisurely => Duration::ZERO,
-            Urgency::Urgent => INTERVAL * (BURST - 1),
+            Urgency::ForHealing if !self.was_in_vain => return true,
+            Urgency::Urgent | Urgency::ForHealing => INTERVAL * (BURST - 1),
         };
         self.rested_at.is_none_or(|rested| rested <= now + advance)
     }
 
-    pub(super) fn note_trim(&mut self, now: Instant) {
+    pub(super) fn note_trim(&mut self, now: Instant, blocks: u64) {
         let last = self.rested_at.map_or(now, |rested| rested.max(now));
-        self.rested_at = Some(last + INTERVAL);
+        self.rested_at = Some((last + INTERVAL).min(now + INTERVAL * BURST));
+        self.was_in_vain = blocks == 0;
     }
 }
 
@@ -42,15 +48,16 @@ impl TrimPace {
 mod tests {
     use super::*;
 
-    /// Counts the trims in some hours of searches that all find something.
-    fn trims_in(hours: u64, urgency: Urgency) -> u32 {
+    /// Counts the trims in some hours of searches that all find something. Each trim gives so
+    /// many blocks back.
+    fn trims_in(hours: u64, urgency: Urgency, blocks: u64) -> u32 {
         let start = Instant::now();
         let mut pace = TrimPace::default();
         let mut trims = 0;
         for second in (0..hours * 3600).step_by(10) {
             let now = start + Duration::from_secs(second);
             if pace.allows(urgency, now) {
-                pace.note_trim(now);
+                pace.note_trim(now, blocks);
                 trims += 1;
             }
         }
@@ -59,7 +66,13 @@ mod tests {
 
     #[test]
     fn lasting_need_adds_only_one_burst() {
-        assert_eq!(trims_in(24, Urgency::Leisurely), 144);
-        assert_eq!(trims_in(24, Urgency::Urgent), 144 + BURST - 1);
+        assert_eq!(trims_in(24, Urgency::Leisurely, 1), 144);
+        assert_eq!(trims_in(24, Urgency::Urgent, 1), 144 + BURST - 1);
+    }
+
+    #[test]
+    fn only_vain_trims_slow_a_healing() {
+        assert_eq!(trims_in(1, Urgency::ForHealing, 1), 360);
+        assert_eq!(trims_in(24, Urgency::ForHealing, 0), 144 + BURST - 1);
     }
 }

@@ -5,15 +5,14 @@ use super::{TRIES, name_of};
 use crate::base::questions::RegionPromiseReply;
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, RegionSet};
-use cluster::{Config, FsId, NodeId, VecMap};
+use cluster::{Config, FsId, NodeId, VecMap, View};
 use sld::{RegionPromise, ReleaseError};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
-/// The most trims for one command. The maps may have space for more after each one.
-const ROUNDS_MAX: u32 = 16;
-/// The time in which the disks report their space for larger maps.
-const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// The longest wait for the disks to report their space for larger maps.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Selects the `empty` regions that a file system should give back now.
 fn due_regions(
@@ -38,7 +37,9 @@ fn due_regions(
             continue;
         }
 
-        let urgency = if healing_lacks_space || config.is_space_awaited(part) {
+        let urgency = if healing_lacks_space {
+            Urgency::ForHealing
+        } else if config.is_space_awaited(part) {
             Urgency::Urgent
         } else {
             own = config.dispensable_regions(part, &own);
@@ -83,29 +84,36 @@ impl SpaceTopic {
     ) -> Result<u64, ReleaseError> {
         let mut blocks = 0;
         let mut tries = 1;
-        for _ in 0..ROUNDS_MAX {
-            let config = self.base.config();
+        loop {
+            let config = self.config_with_reported_space().await;
             regions = config.trimmable_of(fs, &regions, excused);
             let next = config.affordable(&regions);
             if next.is_empty() {
-                break;
+                return Ok(blocks);
             }
 
             match self.trim_regions(fs, &next, excused).await {
-                Ok(gone) => blocks += gone.blocks(),
-                Err(ReleaseError::Interrupted) if tries < TRIES => {
-                    tries += 1;
-                    continue;
+                Ok(gone) if gone.is_empty() => regions = &regions - &next,
+                Ok(gone) => {
+                    blocks += gone.blocks();
+                    regions = &regions - &gone;
                 }
+                Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
                 Err(error) => return Err(error),
             }
-
-            regions = &regions - &next;
-            if !regions.is_empty() {
-                sleep(ROUND_PAUSE).await;
-            }
         }
-        Ok(blocks)
+    }
+
+    /// The disks report their space for the maps only once a trim has made these large.
+    async fn config_with_reported_space(&self) -> Arc<Config> {
+        let has_all_reports = |view: &Arc<View>| {
+            let mut disks = view.config.disks.keys();
+            !disks.any(|disk| view.config.awaits_config_space_of(*disk))
+        };
+        let mut views = self.base.cluster().view();
+        // Without a report, the trim keeps to the space of the smallest possible disk.
+        let _ = timeout(REPORT_TIME_MAX, views.wait_for(has_all_reports)).await;
+        self.base.config()
     }
 
     /// Gives back those of the `empty` regions that a file system should not keep now. The healing
@@ -128,7 +136,7 @@ impl SpaceTopic {
 
         // A proof that fails changes the configuration too, so it counts against the pace.
         match self.trim_regions(fs, &regions, &excused).await {
-            Ok(_) => pace.note_trim(Instant::now()),
+            Ok(gone) => pace.note_trim(Instant::now(), gone.blocks()),
             Err(error) => tracing::info!("the trim of {} must wait: {error}", name_of(&config, fs)),
         }
     }

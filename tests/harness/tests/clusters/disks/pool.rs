@@ -155,6 +155,10 @@ fn removed_files_make_space_for_others() {
     // The nodes may still be zeroing the space.
     cluster.wait_status(2, "df shows the space", SOON, |_| mib(&other) > 1000);
     sh(&other, "fallocate -l 1000M big; sync big");
+
+    // A writer needs no command, and no pause.
+    pulsar(&cluster, 1, &["fs", "set", "dev", "limit=none"]);
+    sh(cluster.dir(), "rm other/big; fallocate -l 900M n1/big");
     pulsar(&cluster, 3, &["fsck", "dev"]);
     assert_eq!(
         sh(cluster.dir(), "umount other; cat n3/kept").trim(),

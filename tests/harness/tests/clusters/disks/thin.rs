@@ -32,6 +32,7 @@ fn a_trimmed_pool_refills_and_heals() {
         ..Options::default()
     });
     run_job(&cluster, "first", 90);
+    on(&cluster, 1, "node drain n3 --dry-run");
     on(&cluster, 1, "fs trim dev");
     let trimmed = mirrors(&cluster);
     assert!(trimmed.iter().sum::<u64>() < 1800, "{trimmed:?}");
