@@ -218,7 +218,11 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     reason = "the other provider would add a large C library to each build"
 )]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    let mut provider = rustls::crypto::ring::default_provider();
+    // The library prefers P-384, whose exchange costs many times as much.
+    let groups = &mut provider.kx_groups;
+    groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    provider
 }
 
 /// TLS settings of the accepting end.
@@ -311,4 +315,13 @@ pub(super) fn client_config(
     ));
     config.transport_config(transport);
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn handshakes_prefer_the_cheap_key_exchange() {
+        let first = super::crypto_provider().kx_groups[0];
+        assert_eq!(first.name(), rustls::NamedGroup::X25519);
+    }
 }
