@@ -7,15 +7,19 @@
 use super::{ABSENCE, File, Files, contents, mount_of, start_all, trim};
 use crate::snapshots::within;
 use crate::world::{FS_NAME, World, WorldOptions};
-use cluster::config::Command;
+use cluster::config::{Command, PlanStep, PoolCommand};
+use cluster::planner;
 use fs::ops::data::{At, Payload};
 use fs::upkeep::gc::GcOptions;
+use std::time::Duration;
 use tokio::time::sleep;
 
 /// The node whose disk has the files that must remain.
 const OWNER: usize = 0;
 const PARTNER: usize = 1;
 const WITNESS: usize = 2;
+/// In this time the disks store the newest configuration.
+const CARRYING_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Story {
@@ -175,8 +179,8 @@ async fn thin_out(world: &mut World, files: &mut Files) -> Result<(), String> {
 }
 
 /// Gives each file other contents, in the blocks that it has.
-async fn overwrite(world: &World, files: &mut Files) -> Result<(), String> {
-    let fs = mount_of(world, OWNER)?;
+async fn overwrite(world: &World, node: usize, files: &mut Files) -> Result<(), String> {
+    let fs = mount_of(world, node)?;
     let writes = async {
         for File { number, ino } in &mut files.synced {
             *number = !*number;
@@ -190,37 +194,54 @@ async fn overwrite(world: &World, files: &mut Files) -> Result<(), String> {
     written.map_err(|e| format!("an overwrite fails: {e}"))
 }
 
+/// The steps of the next growth that refill mirrors, if there are any.
+fn refills(world: &World) -> Option<Command> {
+    let growth = planner::growth(&world.newest(), world.fs)?;
+    let Command::Pool(PoolCommand::Steps(revision, mut steps)) = growth else {
+        return None;
+    };
+    steps.retain(|step| matches!(step, PlanStep::Refill(..)));
+    (!steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(revision, steps)))
+}
+
 async fn forget_refills(world: &mut World) -> Result<(), String> {
     let mut files = Files::default();
-    files.spread_from_all(world).await?;
-    thin_out(world, &mut files).await?;
+    while refills(world).is_none() {
+        files.spread_from_all(world).await?;
+        thin_out(world, &mut files).await?;
+    }
     let image = world.image(PARTNER)?;
+    let mut older = files.clone();
     world.power_off(WITNESS);
     world.settled().await?;
 
-    let mut forgotten = Files::default();
-    forgotten.spread(world, OWNER).await?;
-    overwrite(world, &mut files).await?;
+    // A new mirror would betray the forgotten time by its number.
+    let refill = refills(world).ok_or("the refill has become impossible")?;
+    world.propose(refill).await?;
+    world.settled().await?;
+    overwrite(world, OWNER, &mut files).await?;
+    sleep(CARRYING_TIME).await;
 
     world.blackout();
     world.restore(PARTNER, image);
     world.start(PARTNER).await?;
     world.start(WITNESS).await?;
     world.proceed_if_waiting(PARTNER).await?;
-    world.recovered().await?;
+    world.settled().await?;
+    if world.is_available() {
+        // Both sides then have writes of their own. This side's files end as they were.
+        overwrite(world, PARTNER, &mut older).await?;
+        overwrite(world, PARTNER, &mut older).await?;
+    }
 
     world.lose_store(OWNER, &world.newest());
     world.start(OWNER).await?;
     keep_side_of_owner(world).await?;
-    let is_loss_reported = world.newest().has_unacknowledged_loss(world.fs);
-    end_revert(world).await?;
-
-    files.verify(world, WITNESS).await?;
-    if is_loss_reported {
-        return Ok(());
+    if !world.newest().has_unacknowledged_loss(world.fs) {
+        return Err("the refilled regions are gone, but status reports no loss".into());
     }
-    let verified = forgotten.verify(world, WITNESS).await;
-    verified.map_err(|what| format!("status reports no loss, but {what}"))
+    end_revert(world).await?;
+    files.verify(world, WITNESS).await
 }
 
 /// Runs `fs resolve` if the copies have diverged.
