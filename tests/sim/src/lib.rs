@@ -72,6 +72,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
+use trims::Round;
 use trims::old_maps::Story;
 use world::{World, WorldOptions};
 
@@ -326,6 +327,17 @@ impl Planted {
         }
     }
 
+    /// The round of the mode `trims` that finds the bug alone.
+    fn round(self) -> Option<Round> {
+        match self {
+            Planted::JoinedRegions | Planted::TagsAcrossBorders => Some(Round::Border),
+            Planted::ForgottenGroups => Some(Round::Death),
+            Planted::TrimmedSlots => Some(Round::Quiet),
+            Planted::HastyRefills => Some(Round::Growth),
+            _ => None,
+        }
+    }
+
     /// The story of the mode `old-maps` that finds the bug.
     fn story(self) -> Option<Story> {
         match self {
@@ -389,9 +401,8 @@ impl Planted {
             Planted::HastyRemovals => Mode::Successors,
             Planted::HastyTruncations => Mode::RandomPrograms,
             Planted::BlankDamage => Mode::Sectors,
-            Planted::TrimmedLeases | Planted::UnseenTrims | Planted::HastyRefills => Mode::Trims,
-            Planted::JoinedRegions | Planted::TagsAcrossBorders => Mode::Trims,
-            Planted::ForgottenGroups | Planted::TrimmedSlots => Mode::Trims,
+            Planted::TrimmedLeases | Planted::UnseenTrims => Mode::Trims,
+            _ if self.round().is_some() => Mode::Trims,
             _ if self.story().is_some() => Mode::OldMaps,
             _ => mode,
         };
@@ -400,6 +411,7 @@ impl Planted {
             // A node that is cut off must get a request at the right moment, which takes more
             // steps.
             _ if self == Planted::EndlessLease => 120,
+            _ if self.round().is_some() => 1,
             Mode::Exact => 200,
             Mode::Troupes => 10,
             Mode::Absences | Mode::Tenancies | Mode::Successors => 4,
@@ -419,6 +431,8 @@ impl Planted {
         // These seeds have fronts, also in the run without the bug.
         let seed = if self.needs_fronts() {
             65 * seed + 10
+        } else if let Some(round) = self.round() {
+            round.seed(seed)
         } else if let Some(story) = self.story() {
             story.seed(seed)
         } else if self.map_bug().is_some() {
@@ -707,7 +721,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::SystemDisks => system_disks::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Sectors => unreachable!("each cell makes a cluster of its own"),
         Mode::Healing => healing::outages::run(world, plan.steps).await?,
-        Mode::Trims => trims::run(world, plan.steps, faults).await?,
+        Mode::Trims => trims::run(world, plan.seed, plan.steps, faults).await?,
         Mode::OldMaps => trims::old_maps::run(world, plan.seed).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,

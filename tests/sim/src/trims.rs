@@ -146,6 +146,17 @@ impl Files {
         removed.map_err(|e| format!("a removal fails: {e}"))
     }
 
+    /// Gives each file the contents that it has, without a sync. So it may end with either version.
+    async fn rewrite(&self, fs: &FileSystem) -> Result<(), String> {
+        for File { number, ino } in &self.synced {
+            let bytes = contents(*number);
+            let write = fs.write(*ino, At::Offset(0), Payload::new(0, &bytes), false);
+            let written = within("an overwrite", write).await?;
+            written.map_err(|e| format!("an overwrite fails: {e}"))?;
+        }
+        Ok(())
+    }
+
     async fn verify(&self, world: &World, node: usize) -> Result<(), String> {
         let fs = mount_of(world, node)?;
         for File { number, ino } in &self.synced {
@@ -283,8 +294,8 @@ async fn fail_in_trim(world: &mut World, files: &mut Files) -> Result<(), String
     start_all(world).await
 }
 
-/// Starts a trim, and waits until the disks are clearing its regions. They do that slowly.
-async fn start_slow_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
+/// Leaves many empty regions, and slows all disks down, so that their clearing will last.
+async fn prepare_slow_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
     files.spread_from_all(world).await?;
     let node = any_running(world)?;
     files.prune(world, node).await?;
@@ -292,8 +303,7 @@ async fn start_slow_clearing(world: &mut World, files: &mut Files) -> Result<(),
     for disk in (0..world.len()).flat_map(|node| world.bay(node).halves()) {
         disk.inject(Fault::Slow(DISK_DELAY));
     }
-    trim(world, node).await?;
-    world.settled().await
+    Ok(())
 }
 
 fn end_slowness(world: &World) {
@@ -304,7 +314,10 @@ fn end_slowness(world: &World) {
 
 /// The file system needs its regions again before they are cleared.
 async fn grow_while_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
-    start_slow_clearing(world, files).await?;
+    prepare_slow_clearing(world, files).await?;
+    let trimmer = any_running(world)?;
+    trim(world, trimmer).await?;
+    world.settled().await?;
     world.cover("growth beside waste");
     world.extend().await?;
     end_slowness(world);
@@ -314,21 +327,19 @@ async fn grow_while_clearing(world: &mut World, files: &mut Files) -> Result<(),
 /// A node's writes reach only some copies while the disks clear. Then it dies, and only the
 /// uncertain groups can make the copies agree.
 async fn die_while_clearing(world: &mut World, files: &mut Files) -> Result<(), String> {
-    start_slow_clearing(world, files).await?;
+    prepare_slow_clearing(world, files).await?;
     let writer = any_running(world)?;
     if !world.is_spare(writer, None) {
         end_slowness(world);
         return Ok(());
     }
 
-    // Each file gets the contents that it has, so that it may end with either version.
+    // The first pass gets the tokens and the blocks, so that the second takes no time.
     let fs = mount_of(world, writer)?;
-    for File { number, ino } in &files.synced {
-        let bytes = contents(*number);
-        let write = fs.write(*ino, At::Offset(0), Payload::new(0, &bytes), false);
-        let written = within("an overwrite", write).await?;
-        written.map_err(|e| format!("an overwrite fails: {e}"))?;
-    }
+    files.rewrite(&fs).await?;
+    trim(world, writer).await?;
+    world.settled().await?;
+    files.rewrite(&fs).await?;
 
     world.cover("death beside a clearing");
     world.cut_one_way(writer, (writer + 1) % world.len());
@@ -345,27 +356,35 @@ async fn die_while_clearing(world: &mut World, files: &mut Files) -> Result<(), 
 async fn write_across_border(world: &mut World, files: &mut Files) -> Result<(), String> {
     let node = any_running(world)?;
     let fs = mount_of(world, node)?;
+    let reader = mount_of(world, (node + 1) % world.len())?;
     let number = world.rng.next_u64();
+    let bytes = number.to_le_bytes().repeat(STREAM_BYTES / 8);
     let work = async {
         let file = write(&fs, fs.root(), number).await?;
-        // The reserved blocks cost little, and so the data can lie anywhere in a region.
+        files.synced.push(file);
+        // Reserved blocks cost far less than written ones.
         let region_bytes = u64::from(REGION_BLOCKS) * BLOCK_SIZE as u64;
-        let bytes = vec![number as u8; STREAM_BYTES];
-        fs.allocate(file.ino, Allocate::Reserve, 0, 3 * region_bytes, false)
+        fs.allocate(file.ino, Allocate::Reserve, 0, 4 * region_bytes, false)
             .await?;
         fs.sync().await?;
-        for offset in borders_within(&fs, file.ino).await? {
-            let at = At::Offset(offset - STREAM_BYTES as u64 / 2);
-            fs.write(file.ino, at, Payload::new(0, &bytes), false)
-                .await?;
+
+        let mut is_intact = true;
+        for border in borders_within(&fs, file.ino).await? {
             world.cover("write across a border");
+            let offset = border - STREAM_BYTES as u64 / 2;
+            fs.write(file.ino, At::Offset(offset), Payload::new(0, &bytes), false)
+                .await?;
+            fs.sync().await?;
+            let found = reader.read(file.ino, offset, STREAM_BYTES as u32).await?;
+            is_intact &= found.contiguous()[..] == bytes[..];
         }
-        fs.sync().await.map(|()| file)
+        fs::Result::Ok(is_intact)
     };
-    let written = within("a stream", work).await?;
-    let file = written.map_err(|e| format!("a stream fails: {e}"))?;
-    files.synced.push(file);
-    Ok(())
+    match within("a stream", work).await? {
+        Ok(true) => Ok(()),
+        Ok(false) => Err("a write across a border has changed".into()),
+        Err(error) => Err(format!("a write across a border: {error}")),
+    }
 }
 
 /// The offsets at which a file begins a region, in bytes. They lie behind its first contents.
@@ -456,25 +475,74 @@ async fn restore_after_refill(world: &mut World, files: &mut Files) -> Result<()
     start_all(world).await
 }
 
+/// The kinds of rounds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Round {
+    Quiet,
+    PowerFailure,
+    Absence,
+    Growth,
+    Death,
+    Border,
+    Image,
+}
+
+/// The rounds, each as often as it should come. The seeds take turns in beginning with them.
+const ROUNDS: [Round; 11] = [
+    Round::Quiet,
+    Round::Quiet,
+    Round::PowerFailure,
+    Round::PowerFailure,
+    Round::Absence,
+    Round::Absence,
+    Round::Growth,
+    Round::Death,
+    Round::Border,
+    Round::Image,
+    Round::Image,
+];
+
+impl Round {
+    fn of(number: u64) -> Round {
+        ROUNDS[number as usize % ROUNDS.len()]
+    }
+
+    /// A different seed for each number, which begins with this round and scatters all copies.
+    pub(crate) fn seed(self, number: u64) -> u64 {
+        let seeds = (0..).step_by(8);
+        let mut suitable = seeds.filter(|seed| Round::of(*seed) == self);
+        suitable.nth(number as usize).expect("each round has seeds")
+    }
+}
+
 /// Runs this many rounds of trims.
 ///
 /// # Errors
 /// If a rule is broken.
-pub(crate) async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
+pub(crate) async fn run(
+    world: &mut World,
+    seed: u64,
+    steps: usize,
+    faults: bool,
+) -> Result<(), String> {
     world.has_moved = true;
     world.taps.lock().trims.reads_disks = true;
     let mut files = Files::default();
     for step in 0..steps {
-        let choice = if faults { world.rng.below(10) } else { 0 };
+        let choice = match step {
+            _ if !faults => Round::Quiet,
+            0 => Round::of(seed),
+            _ => Round::of(world.rng.next_u64()),
+        };
         let round = async {
             match choice {
-                0 | 1 => trim_quietly(world, &mut files).await?,
-                2 | 3 => fail_in_trim(world, &mut files).await?,
-                4 | 5 => trim_beside_absent(world, &mut files).await?,
-                6 => grow_while_clearing(world, &mut files).await?,
-                7 => die_while_clearing(world, &mut files).await?,
-                8 => write_across_border(world, &mut files).await?,
-                _ => restore_after_refill(world, &mut files).await?,
+                Round::Quiet => trim_quietly(world, &mut files).await?,
+                Round::PowerFailure => fail_in_trim(world, &mut files).await?,
+                Round::Absence => trim_beside_absent(world, &mut files).await?,
+                Round::Growth => grow_while_clearing(world, &mut files).await?,
+                Round::Death => die_while_clearing(world, &mut files).await?,
+                Round::Border => write_across_border(world, &mut files).await?,
+                Round::Image => restore_after_refill(world, &mut files).await?,
             }
             sleep(Duration::from_millis(world.rng.below(3000))).await;
             let reader = any_running(world)?;

@@ -52,7 +52,33 @@ async fn check_disk(world: &World, image: &Device) -> Result<(), String> {
         let Some(copy) = own else { continue };
         for region in mirror.backed().numbers() {
             check_region(world, &mut reader, *id, &copy.map, region).await?;
+            let border = BlockNo::new(*id, (region + 1) * REGION_BLOCKS);
+            if border.index < mirror.blocks {
+                check_border(world, &mut reader, &copy.map, border).await?;
+            }
         }
+    }
+    Ok(())
+}
+
+/// The sweeps of the collector and the repair read tags across borders.
+async fn check_border(
+    world: &World,
+    reader: &mut DiskReader,
+    map: &CopyMap,
+    border: BlockNo,
+) -> Result<(), String> {
+    let first = BlockNo::new(border.mirror, border.index - 1);
+    let mounted = mount_of(world, 0)?.disk().tags(first, 2).await;
+    let mounted = mounted.map_err(|e| e.to_string())?;
+    let stopped = reader.tags(map, first.index, 2).await;
+    let stopped = stopped.map_err(|e| e.to_string())?;
+
+    let stopped = stopped.into_iter().flatten().map(|(tag, _)| tag);
+    if !stopped.eq(mounted) {
+        return Err(format!(
+            "the tags around {border} differ from the mounted ones"
+        ));
     }
     Ok(())
 }
