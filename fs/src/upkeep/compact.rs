@@ -189,6 +189,10 @@ impl Compaction {
     /// pieces in one pass, so that they do not cost a seek each.
     async fn prepare(&mut self, fs: &FileSystem, pieces: &[Piece]) -> Result<()> {
         let owners = BTreeSet::from_iter(pieces.iter().map(|piece| piece.owner));
+        // A scrub may have replaced an outdated copy since this node has cached its blocks.
+        for owner in owners.intersection(&self.confirmed) {
+            fs.patiently(|| fs.read_anew(*owner)).await?;
+        }
         for owner in owners.difference(&self.confirmed) {
             match fs.patiently(|| fs.require_current(*owner)).await {
                 // The copies agree afterwards in any case.

@@ -106,17 +106,21 @@ impl Contents {
     }
 }
 
-/// Whether a snapshot sees one of these pieces. Only those that are old enough cost a read.
+/// Whether a snapshot sees one of these pieces. Even a new one needs its inode, because a restore
+/// may have written it.
 async fn is_any_seen(fs: &FileSystem, pieces: &[Piece]) -> Result<bool> {
     let snapshots = fs.disk().snapshots();
-    for piece in pieces {
-        if snapshots.first_to_see(piece.counter).is_none() {
-            continue;
-        }
+    if snapshots.all.is_empty() {
+        return Ok(false);
+    }
 
-        // The blocks of a removed file stay only for snapshots.
-        let owner = present(fs.patiently(|| fs.load_to_read(piece.owner)).await)?;
-        if owner.is_none_or(|(_tokens, inode)| piece.is_seen(&inode, &snapshots)) {
+    for piece in pieces {
+        let is_seen = match present(fs.patiently(|| fs.load_to_read(piece.owner)).await)? {
+            Some((_tokens, inode)) => piece.is_seen(&inode, &snapshots),
+            // The old blocks of a removed file stay only for snapshots.
+            None => snapshots.first_to_see(piece.counter).is_some(),
+        };
+        if is_seen {
             return Ok(true);
         }
     }

@@ -30,8 +30,9 @@ impl FileSystem {
     /// Moves the first run of a piece that its file still uses.
     ///
     /// # Errors
-    /// `Again` if the snapshots have changed meanwhile. `NoSpace` if the targets are full. `Busy`
-    /// while a revert could undo a half of the move. `Stale`, `Corrupt`, and those of the disk.
+    /// `Again` if the snapshots have changed meanwhile, or the next target has its turn. `NoSpace`
+    /// if the targets are full. `Busy` while a revert could undo a half of the move. `Stale`,
+    /// `Corrupt`, and those of the disk.
     pub(super) async fn shift(&self, piece: &Piece, targets: &Targets) -> Result<Shifted> {
         let disk = self.disk();
         let (_tokens, mut inode) = self.load_to_change(piece.owner).await?;
@@ -51,13 +52,13 @@ impl FileSystem {
             return Ok(Shifted::Seen);
         }
 
-        let places = Vec::from_iter(extent::written_blocks(&[old]));
-        let data = disk.read_many(inode.object(), &places).await?;
-
         let mut tx = self.transaction();
         tx.set_duty(Duty::Upkeep);
         tx.only_under(&snapshots);
         let extents = targets.allocate(&mut tx, old.len).await?;
+
+        let places = Vec::from_iter(extent::written_blocks(&[old]));
+        let data = disk.read_many(inode.object(), &places).await?;
         let mut new = Run::in_sequence(old.at, &extents);
         for run in &mut new {
             run.unwritten = old.unwritten;

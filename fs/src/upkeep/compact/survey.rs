@@ -8,7 +8,7 @@ use super::targets::Graded;
 use super::{Compaction, Source};
 use crate::{FileSystem, Result};
 use cluster::BoxFuture;
-use sld::Extent;
+use sld::{Extent, Floor};
 use std::cmp::Reverse;
 
 /// A region that is fuller than this is not worth its copying.
@@ -161,6 +161,8 @@ impl Survey {
     }
 
     async fn count_some(&mut self, fs: &FileSystem) -> Result<()> {
+        // Each region keeps its last blocks for removals.
+        let floor = Floor::under(&fs.disk().snapshots());
         for region in self.uncounted.by_ref().take(STEP_BITMAPS) {
             let holes = fs.disk().holes_in(region.blocks).await?;
             let holes = Graded::of(holes.iter().map(|hole| hole.len));
@@ -171,6 +173,7 @@ impl Survey {
             }
 
             self.scattered += holes.blocks();
+            let holes = holes.except(floor.of(region.blocks.len.into()));
             self.chosen.holes = self.chosen.holes.plus(holes);
             let percent = 100 * u64::from(used) / u64::from(region.blocks.len);
             if region.may_go && percent <= SPARSE_PERCENT_MAX {
@@ -180,7 +183,7 @@ impl Survey {
                     holes,
                 };
                 self.candidates.push(candidate);
-            } else {
+            } else if holes.blocks() > 0 {
                 self.targets.push(region.blocks);
             }
         }

@@ -38,6 +38,12 @@ impl Graded {
         self.0[0]
     }
 
+    /// The same without so many blocks, which may be any of them.
+    pub(super) fn except(self, blocks: u64) -> Graded {
+        let rest = self.blocks().saturating_sub(blocks);
+        Graded(self.0.map(|own| own.min(rest)))
+    }
+
     pub(super) fn plus(self, other: Graded) -> Graded {
         Graded(std::array::from_fn(|grade| self.0[grade] + other.0[grade]))
     }
@@ -77,7 +83,8 @@ impl Targets {
     /// Allocates exactly `count` blocks.
     ///
     /// # Errors
-    /// `NoSpace` if no target has a hole that is long enough; those of the disk.
+    /// `Again` after it has passed a target. `NoSpace` if none has a hole that is long enough.
+    /// Those of the disk.
     pub(super) async fn allocate(
         &self,
         tx: &mut Transaction<'_>,
@@ -97,6 +104,10 @@ impl Targets {
                 }
                 None => {
                     passed.fetch_add(1, Ordering::Relaxed);
+                    // Thousands of targets may follow, and programs wait for the file meanwhile.
+                    if extents.is_empty() {
+                        return Err(FsError::Again);
+                    }
                 }
             }
         }

@@ -311,10 +311,19 @@ pub(crate) struct GcReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CompactionReply {
     pub running: Option<CompactionReport>,
-    /// The free blocks that its last survey could not gather.
-    pub residue: u64,
+    pub last_survey: Option<SurveyVerdict>,
     /// A number that changes while its programs use any file system.
     pub activity: u64,
+}
+
+/// What a survey has found that a compaction can gain, and in which state of the file system.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct SurveyVerdict {
+    pub gain_blocks: u64,
+    /// The free blocks in the regions that were in use.
+    pub scattered_blocks: u64,
+    /// The number of snapshots.
+    pub snapshots: usize,
 }
 
 /// The file locks of a node's processes.

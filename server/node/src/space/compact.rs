@@ -13,7 +13,7 @@ mod regions;
 mod sentences;
 
 use crate::base::Answers;
-use crate::base::questions::CompactionReply;
+use crate::base::questions::{CompactionReply, SurveyVerdict};
 use crate::base::task_locks::Task;
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, Level};
@@ -49,8 +49,7 @@ struct Known {
     /// The report of its run, while that lasts.
     running: Option<CompactionReport>,
     must_stop: bool,
-    /// The free blocks that its last survey could not gather, even without snapshots.
-    residue: u64,
+    last_survey: Option<SurveyVerdict>,
 }
 
 /// The compactions of one node.
@@ -186,16 +185,38 @@ impl Run<'_> {
         };
 
         let forecast = survey.forecast();
-        let gatherable = forecast.gained + forecast.kept_by_snapshots;
-        let residue = forecast.scattered.saturating_sub(gatherable);
+        let config = self.topic.base.config();
+        let verdict = SurveyVerdict {
+            gain_blocks: forecast.gained,
+            scattered_blocks: forecast.scattered,
+            snapshots: config.snapshots_of(self.id).shown().count(),
+        };
         let compactions = &self.topic.compactions;
-        compactions.with(self.id, |known| known.residue = residue);
+        compactions.with(self.id, |known| known.last_survey = Some(verdict));
         self.update(|report| {
             report.planned_bytes = bytes(forecast.copied);
             report.expected_gain_bytes = bytes(forecast.gained + empty);
             report.kept_by_snapshots_bytes = bytes(forecast.kept_by_snapshots);
         });
         Ok(Some(survey))
+    }
+
+    async fn say(&self, lines: Vec<String>) -> fs::Result<()> {
+        for text in lines {
+            let _ = self.answers.send(Answer::Note { text }).await;
+        }
+        Ok(())
+    }
+
+    /// Keeps `status` from advising a second run for what this one could not gain.
+    fn note_completion(&self, gained: u64) {
+        self.topic.compactions.with(self.id, |known| {
+            if let Some(verdict) = &mut known.last_survey {
+                let emptied = gained.min(verdict.gain_blocks);
+                verdict.scattered_blocks = verdict.scattered_blocks.saturating_sub(emptied);
+                verdict.gain_blocks = 0;
+            }
+        });
     }
 
     async fn carry_out(&self) -> Outcome<CompactionReport> {
@@ -212,8 +233,9 @@ impl Run<'_> {
             let report = self.report.lock().clone();
             return Ok(CompactionReport { lines, ..report });
         }
-        for text in lines {
-            let _ = self.answers.send(Answer::Note { text }).await;
+        // A suspended client must not keep others from stopping the run.
+        if self.watched(self.say(lines)).await?.is_none() {
+            return Ok(self.ended(TaskState::Stopped, Achieved::default()));
         }
 
         let planned = survey.forecast().copied;
@@ -232,6 +254,9 @@ impl Run<'_> {
         let size = self.topic.base.config().size_of(self.id);
         let gained = trimmed.max(before.size_of(self.id).saturating_sub(size));
         self.update(|report| report.gain_bytes = bytes(gained));
+        if state == TaskState::Done {
+            self.note_completion(gained);
+        }
         Ok(self.ended(state, achieved))
     }
 
@@ -406,7 +431,7 @@ impl SpaceTopic {
             known.must_stop |= stops && known.running.is_some();
             CompactionReply {
                 running: known.running.clone(),
-                residue: known.residue,
+                last_survey: known.last_survey,
                 activity,
             }
         })

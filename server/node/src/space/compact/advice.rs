@@ -1,9 +1,10 @@
 //! Estimates what a compaction would gain, for the note of `status`.
 //!
-//! It reads no disk, so it cannot know which blocks can move. The last survey corrects that.
+//! It reads no disk, so it cannot know which blocks can move. The last survey corrects that, as
+//! long as the file system is in about the same state.
 
 use super::bytes;
-use crate::base::questions::{CompactionReply, PEERS_TIME_MAX};
+use crate::base::questions::{CompactionReply, PEERS_TIME_MAX, SurveyVerdict};
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, Level};
 use cluster::{Config, FsId};
@@ -11,6 +12,9 @@ use reports::status::SpaceUse;
 use reports::status::fullness::is_worth_compacting;
 use std::collections::BTreeMap;
 use tokio::time::timeout;
+
+/// A verdict holds until the scattered space has changed by this part of the file system.
+const CHANGE_PARTS: u64 = 10;
 
 impl SpaceTopic {
     /// The bytes that a compaction could gather, for each file system in which that pays.
@@ -46,14 +50,22 @@ impl SpaceTopic {
 
         let disk = self.base.sld().disk(fs);
         let vacancy = disk.vacancy(&Absentees::default()).await.ok()?;
-        let scattered =
-            Some(unused.saturating_sub(bytes(vacancy.regions.blocks()))).filter(pays)?;
+        let empty = bytes(vacancy.regions.blocks());
+        let mut gain = Some(unused.saturating_sub(empty)).filter(pays)?;
 
-        let mut residue = 0;
+        let size = bytes(config.size_of(fs));
+        let scattered = size.saturating_sub(space.used_bytes + empty);
+        let snapshots = config.snapshots_of(fs).shown().count();
+        let still_holds = |verdict: &SurveyVerdict| {
+            let change = bytes(verdict.scattered_blocks).abs_diff(scattered);
+            verdict.snapshots <= snapshots && change < size / CHANGE_PARTS
+        };
         for (_, reply) in self.base.ask_all::<CompactionReply>((fs, false)).await {
             let idle = reply.filter(|reply| reply.running.is_none())?;
-            residue = residue.max(idle.residue);
+            if let Some(verdict) = idle.last_survey.filter(still_holds) {
+                gain = gain.min(bytes(verdict.gain_blocks));
+            }
         }
-        Some(scattered.saturating_sub(bytes(residue))).filter(pays)
+        Some(gain).filter(pays)
     }
 }

@@ -88,6 +88,15 @@ pub(super) fn result(report: &CompactionReport, achieved: Achieved, size: u64) -
             ));
         }
     }
+
+    let has_reason = lines.len() > 1;
+    if !has_reason && report.gain_bytes < report.expected_gain_bytes {
+        lines.push(
+            "it has gained less than expected, because programs have written into some regions, or \
+             a crash has left blocks there; run 'pulsar gc start', and compact again"
+                .into(),
+        );
+    }
     lines
 }
 
