@@ -29,7 +29,6 @@ pub use api::{
     Purpose, RUN_MAX, RUN_MIN, ReserveLeft, StoredBlocks, TokenSet, Upcalls, Usage, Use, Want,
     Write, WriteClass, WriteId, ZEROS, each_dated_tag, each_tag, in_disk_order,
 };
-pub use blocks::allocator::Floor;
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{

@@ -8,7 +8,8 @@ use super::targets::Graded;
 use super::{Compaction, Source};
 use crate::{FileSystem, Result};
 use cluster::BoxFuture;
-use sld::{Extent, Floor};
+use sld::Extent;
+use sld::blocks::allocator::Floor;
 use std::cmp::Reverse;
 
 /// A region that is fuller than this is not worth its copying.
