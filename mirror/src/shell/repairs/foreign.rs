@@ -7,13 +7,14 @@
 //! Invariants:
 //! - Only a region that the disk's own configuration does not have in that place is in doubt. So an
 //!   ordinary start reads nothing.
-//! - The checksums decide, because they cover the mirror and the index. The blocks of one epoch in
-//!   one region have one user, so a few of them speak for all. One intact block acquits them.
+//! - A block is cleared only if it has been read, and lacks the checksum of its mirror and index.
+//! - The blocks of one epoch in one region mostly have one user, so a few intact ones acquit them.
 //!
 //! Excludes: the free space of such a disk (`clear`).
 
 use crate::api::{REGION_BLOCKS, Version, WriteGroup};
 use crate::format::block_checksum;
+use crate::message::READ_BLOCKS_MAX;
 use crate::server::disk_core::{Incoming, MapBug};
 use crate::shell::client::Client;
 use crate::shell::disk::{Disk, Doubts, Got, Outcome, ReadEffort, config_sync};
@@ -68,7 +69,7 @@ async fn clear_disk(client: &Client, view: &View, id: DiskId, doubts: Doubts) ->
         // All nodes wait for this recovery, so it leaves to a resync what it can. The doubt stays,
         // because the copy may take over before that has ended.
         let mut sources = view.config.in_sync_disks(mirror).into_iter();
-        if copy.is_syncing() && sources.any(|source| view.config.serves(source)) {
+        if copy.state != MemberState::InSync && sources.any(|source| view.config.serves(source)) {
             postponed.insert(mirror, regions.clone());
             continue;
         }
@@ -148,8 +149,10 @@ async fn clear_region(
 
     let mut foreign = Vec::new();
     for blocks in by_epoch.into_values() {
-        if are_foreign(mirror, copy, &blocks).await? {
-            foreign.extend(blocks);
+        let distance = blocks.len().div_ceil(SAMPLES);
+        let samples = Vec::from_iter(blocks.iter().copied().step_by(distance));
+        if !mismatches(mirror, copy, &samples).await?.is_empty() {
+            foreign.extend(mismatches(mirror, copy, &blocks).await?);
         }
     }
     if foreign.is_empty() {
@@ -171,20 +174,20 @@ async fn clear_region(
     outcomes.iter().all(is_written).then_some(())
 }
 
-/// Whether the disk can read some of these blocks, and none has the checksum of its place.
-async fn are_foreign(mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<bool> {
-    let distance = blocks.len().div_ceil(SAMPLES);
-    let mut has_mismatch = false;
-    for &index in blocks.iter().step_by(distance) {
-        let mut read = copy.read(&[index], ReadEffort::Sparing).await.ok()?;
-        if let Some(Ok(Got::Block(entry, data))) = read.pop() {
-            let contents = data.as_deref();
-            let own = block_checksum(mirror, index, entry.version, &entry.tag, contents);
-            if own == entry.checksum {
-                return Some(false);
+/// Those of these blocks that the disk can read, and that lack the checksum of their place.
+async fn mismatches(mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<Vec<u32>> {
+    let mut found = Vec::new();
+    for batch in blocks.chunks(READ_BLOCKS_MAX) {
+        let read = copy.read(batch, ReadEffort::Sparing).await.ok()?;
+        for (&index, block) in batch.iter().zip(read) {
+            if let Ok(Got::Block(entry, data)) = block {
+                let contents = data.as_deref();
+                let own = block_checksum(mirror, index, entry.version, &entry.tag, contents);
+                if own != entry.checksum {
+                    found.push(index);
+                }
             }
-            has_mismatch = true;
         }
     }
-    Some(has_mismatch)
+    Some(found)
 }
