@@ -93,9 +93,9 @@ impl Config {
         self.is_released(mirror) || last.is_some_and(|last| *last > epoch)
     }
 
-    /// Whether a file system has kept its copies and its regions since an earlier configuration,
-    /// and no node or disk has come or gone. Growth and other file systems' trims begin epochs too,
-    /// but disturb no repair.
+    /// Whether a file system has kept its copies since an earlier configuration, and no node or
+    /// disk has come or gone. Refills and trims begin epochs too, but disturb no repair, because an
+    /// unbacked region reads like an empty one.
     #[must_use]
     pub fn is_undisturbed_since(&self, earlier: &Config, fs: FsId) -> bool {
         let has_same_nodes = || {
@@ -107,11 +107,9 @@ impl Config {
         };
         let is_kept = |(id, old): (&MirrorId, &MirrorInfo)| {
             let serves_alike = |copy: &Member| self.serves(copy.disk) == earlier.serves(copy.disk);
-            self.mirrors.get(id).is_none_or(|new| {
-                new.has_same_copies(old)
-                    && new.backed().covers(&old.backed())
-                    && new.members.iter().all(serves_alike)
-            })
+            self.mirrors
+                .get(id)
+                .is_none_or(|new| new.has_same_copies(old) && new.members.iter().all(serves_alike))
         };
         let mut own = earlier.mirrors.iter().filter(|(_, mirror)| mirror.fs == fs);
 
@@ -287,7 +285,8 @@ impl Config {
 
     /// The narrow copies that wait only for places. Until a current copy serves, a narrow one may
     /// be all that is left of its mirror, so it must not change.
-    pub(crate) fn copies_to_widen(&self) -> Vec<(MirrorId, DiskId)> {
+    #[must_use]
+    pub fn copies_to_widen(&self) -> Vec<(MirrorId, DiskId)> {
         let mut waiting = Vec::new();
         for (id, mirror) in &self.mirrors {
             let is_held = |copy: &Member| self.rollbacks.holds(*id, copy.disk);

@@ -197,12 +197,12 @@ fn refills_wait_for_all_clearing() {
 }
 
 #[test]
-fn growth_disturbs_no_repair() {
+fn refills_and_trims_disturb_no_repair() {
     let before = trimmed_and_cleared();
     let mut config = before.clone();
     assert!(refill(&mut config, 1, [1, 5]));
     assert!(config.is_undisturbed_since(&before, FS));
-    assert!(!before.is_undisturbed_since(&cluster(), FS), "its own trim");
+    assert!(config.is_undisturbed_since(&cluster(), FS));
 
     run(&mut config, Command::DiskMissing { disk: ABSENT });
     assert!(!config.is_undisturbed_since(&before, FS));
