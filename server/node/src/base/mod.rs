@@ -46,6 +46,9 @@ pub(crate) const RETRY: Duration = Duration::from_secs(1);
 /// How long this node waits to learn of something that another node has just created.
 pub(crate) const NEWS_TIME_MAX: Duration = Duration::from_secs(3);
 
+/// The interval between two reports of a command's progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
 /// How long a command waits until this node is a member.
 const MEMBER_TIME_MAX: Duration = Duration::from_secs(20);
 
@@ -391,6 +394,21 @@ pub(crate) fn tell(answers: &Answers) -> impl FnMut(&str, u64, u64) + Send {
             done,
             total,
         });
+    }
+}
+
+/// Runs silent work, and regularly sends its client a text. A client gives up on a silent daemon.
+pub(crate) async fn with_progress<T>(
+    answers: &Answers,
+    text: impl Fn() -> String,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            return result;
+        }
+        tell(answers)(&text(), 0, 0);
     }
 }
 

@@ -3,7 +3,7 @@
 //! nothing.
 
 use crate::base::space_claims::Claimant;
-use crate::base::{Answers, in_full};
+use crate::base::{Answers, in_full, with_progress};
 use crate::damage::loss_now;
 use crate::redundancy::RedundancyTopic;
 use cluster::config::{Absentees, Command, Config};
@@ -88,7 +88,7 @@ impl RedundancyTopic {
         departures::protect_copies(&before, &self.base.cluster.findings(), &command)?;
         let mut preview = planner::preview(&before, &command);
         if preview.is_err()
-            && let Some(trimmed) = self.trim_for(&command, how).await
+            && let Some(trimmed) = self.trim_for(&command, how, answers).await
         {
             before = trimmed;
             preview = planner::preview(&before, &command);
@@ -133,7 +133,12 @@ impl RedundancyTopic {
 
     /// Takes the file systems' empty space back, if a refused command needs nothing else. Returns
     /// the configuration after that, which a dry run only imagines.
-    async fn trim_for(&self, command: &Command, how: How) -> Option<Arc<Config>> {
+    async fn trim_for(
+        &self,
+        command: &Command,
+        how: How,
+        answers: &Answers,
+    ) -> Option<Arc<Config>> {
         let config = self.base.config();
         let nobody = Absentees::default();
         // A vacancy waits for its mirrors, and an absent node would not promise anything.
@@ -153,7 +158,8 @@ impl RedundancyTopic {
         if how.dry_run {
             return Some(Arc::new(imagined));
         }
-        self.base.space_claims.claim(Claimant::Command).await;
+        let claim = self.base.space_claims.claim(Claimant::Command);
+        with_progress(answers, || "taking empty space back".into(), claim).await;
         Some(self.base.config())
     }
 

@@ -249,7 +249,12 @@ impl Run<'_> {
         };
 
         // The regular trim may have taken some of the regions during the run.
-        let trimmed = self.topic.trim(self.id, &Absentees::default(), false).await;
+        let nobody = Absentees::default();
+        let trim = self.topic.trim(self.id, &nobody, false);
+        let trimmed = self
+            .topic
+            .with_trim_progress(&name, self.answers, trim)
+            .await;
         let trimmed = trimmed.map_err(|error| self.failed(achieved, &error))?;
         let size = self.topic.base.config().size_of(self.id);
         let gained = trimmed.max(before.size_of(self.id).saturating_sub(size));

@@ -12,7 +12,7 @@ mod pace;
 mod regions;
 
 use crate::base::questions::PromiseReply;
-use crate::base::{Answers, find_fs, tell};
+use crate::base::{Answers, find_fs, with_progress};
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, Config, Level};
 use cluster::ids::REGION_BLOCKS;
@@ -31,8 +31,6 @@ use std::time::Duration;
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a command starts again after another change has ended the revision.
 const TRIES: u32 = 5;
-/// The interval between two reports of a command's progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 type Mirrors = VecSet<MirrorId>;
 
@@ -170,15 +168,11 @@ impl SpaceTopic {
                 .map_or(0, |(fs, _)| config.size_of(fs))
         };
         let size_before = size();
-
-        let mut trim = std::pin::pin!(trim);
-        loop {
-            if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut trim).await {
-                return result;
-            }
+        let text = || {
             let given = shown(size_before.saturating_sub(size()));
-            tell(answers)(&format!("trimming {name}: {given} so far"), 0, 0);
-        }
+            format!("trimming {name}: {given} so far")
+        };
+        with_progress(answers, text, trim).await
     }
 
     /// The absent members for which the regular trim does not wait.
