@@ -2,7 +2,7 @@
 
 use super::events::{Kind, News};
 use super::size::{duration, human};
-use cluster::config::MemberState;
+use cluster::config::{Member, MemberState};
 use cluster::planner::{self, HealingObstacle, Storage};
 use cluster::{BLOCK_SIZE, Config, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -271,9 +271,13 @@ impl HealingStatus {
 /// Why no copy of an incomplete mirror is being filled, although a further stand-in would not help.
 fn standstill(config: &Config, id: MirrorId) -> Option<Hindrance> {
     let copies = || config.mirrors[&id].members.iter();
+    let is_being_filled = |copy: &Member| {
+        let is_syncing = matches!(copy.state, MemberState::Syncing { .. });
+        is_syncing || config.copies_to_widen().contains(&(id, copy.disk))
+    };
     if !copies().any(|copy| config.is_current(copy)) {
         Some(Hindrance::NoSource)
-    } else if copies().any(|copy| matches!(copy.state, MemberState::Syncing { .. })) {
+    } else if copies().any(is_being_filled) {
         None
     } else if copies().any(|copy| config.rollbacks.holds(id, copy.disk)) {
         Some(Hindrance::Repair)
@@ -481,7 +485,7 @@ mod tests {
     use super::*;
     use crate::testing::three;
     use cluster::Command;
-    use cluster::config::{HealingSwitch, Member};
+    use cluster::config::HealingSwitch;
 
     const DEAD: DiskId = DiskId(2);
 
