@@ -23,6 +23,14 @@ pub(super) fn disk_of(node: &Node) -> Option<PulsarDisk> {
         .map(|(id, _)| node.sld().disk(id))
 }
 
+/// The disks of a new cluster join only after their nodes have started.
+async fn plant_on_new_disks(node: Arc<Node>, bug: mirror::MapBug) {
+    let mut views = node.cluster().view();
+    while views.changed().await.is_ok() {
+        node.mirror().plant_map_bug(bug);
+    }
+}
+
 /// A running node. It dies when this is dropped.
 pub struct Stack {
     /// The node itself.
@@ -145,6 +153,7 @@ impl Stack {
         }
         if let Some(bug) = planted.and_then(Planted::map_bug) {
             node.mirror().plant_map_bug(bug);
+            node.spawn(plant_on_new_disks(node.clone(), bug));
         }
         if planted == Some(Planted::BlankDamage) {
             node.mirror().plant_blank_damage();
