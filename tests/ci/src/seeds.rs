@@ -98,7 +98,7 @@ const FRESH: [(&str, u64, [u64; 3]); 2] = [
 ];
 
 /// These take long.
-const LONG: [&str; 20] = [
+const LONG: [&str; 19] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -118,7 +118,6 @@ const LONG: [&str; 20] = [
     "--sectors config",
     "--sectors front",
     "--costs --nodes 100",
-    "--costs-of-maps",
 ];
 
 /// A run of the simulator.

@@ -490,7 +490,7 @@ fn main() -> ExitCode {
             .inspect_err(|what| println!("FAILED: {what}"))
             .is_ok()
     } else if args.costs_of_maps {
-        costs_of_maps()
+        guard("the jobs".into(), costs_of_maps)
             .inspect_err(|what| println!("FAILED: {what}"))
             .is_ok()
     } else if let Some(filter) = &args.sectors {
