@@ -79,7 +79,7 @@ fn reason_to_keep(config: &Config, fs: FsId) -> &'static str {
     } else if mirrors.into_iter().flatten().any(is_unconfirmed) {
         "each part of it is in use, or has a copy to update"
     } else {
-        "files use each part of it"
+        "files or snapshots use each part of it ('pulsar fs compact' gathers scattered files)"
     }
 }
 

@@ -108,7 +108,7 @@ impl UnusedSpace {
         } else if facts.scattered.contains_key(name) {
             format!("run 'pulsar fs compact {name}'")
         } else {
-            format!("run {trim}")
+            format!("run {trim}, and then 'pulsar fs compact {name}'")
         }
     }
 }
