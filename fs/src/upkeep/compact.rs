@@ -125,6 +125,12 @@ impl Compaction {
 
     /// Finds the data of a source anew, because programs may have changed it since the survey.
     async fn begin(&mut self, fs: &FileSystem, region: Extent) -> Result<()> {
+        // After a new snapshot, the comparison would read each remaining source in vain.
+        if Contents::of(fs, region).await?.is_seen {
+            self.achieved.left_for_snapshots += 1;
+            return Ok(());
+        }
+
         // A copy that has silently lost a write has valid checksums. A move of its version would
         // destroy the newer one, which a scrub could still have brought back.
         if !fs.disk().compare(region).await? {
