@@ -130,7 +130,9 @@ impl Drill {
 
     /// Cuts the power of some machines. Their disks lose a part of what was not flushed.
     fn switch_off(&mut self, nodes: &[usize]) {
-        self.writers_on(nodes).for_each(Writer::excuse);
+        for writer in self.writers_on(nodes) {
+            writer.excuse();
+        }
         if nodes.len() > 1 {
             // The command that kills them needs longer to start than a trim takes.
             for daemon in self.cluster.daemons() {
@@ -147,7 +149,9 @@ impl Drill {
 
     fn switch_on(&self, nodes: &[usize]) {
         self.cluster.start(nodes);
-        self.writers_on(nodes).for_each(Writer::wait_for_progress);
+        for writer in self.writers_on(nodes) {
+            writer.wait_for_progress();
+        }
     }
 
     fn kill_victim(&mut self) {
@@ -349,7 +353,9 @@ impl Drill {
 
     /// Stops the cluster, and compares what `salvage` finds with the mounted files.
     fn compare_with_salvage(&mut self, jobs: &[Job]) {
-        self.writers.iter().for_each(Writer::stop);
+        for writer in &self.writers {
+            writer.stop();
+        }
         self.check(jobs);
         for node in NODES {
             sh(self.cluster.dir(), &format!("sync -f n{node} other{node}"));
