@@ -40,7 +40,7 @@ const CUT_SIGNS: [&str; 2] = ["back to the pool", "up are"];
 /// The power fails at most this long after such a line.
 const CUT_SPREAD_MS: u64 = 100;
 /// The power fails at most this long after a compaction has begun to copy.
-const COPY_SPREAD_MS: u64 = 1000;
+const COPY_SPREAD_MS: u64 = 3000;
 
 /// What dies while the pool fills, and returns while it empties.
 #[derive(Clone, Copy, Debug)]
@@ -246,14 +246,14 @@ impl Drill {
         let node = self.any_running();
         let mut command = Command::new(self.cluster.program());
         command.arg("--config").arg(self.cluster.config(node));
-        command.args(["fs", "compact", fs]).stdout(Stdio::piped());
+        command.args(["fs", "compact", fs]).stderr(Stdio::piped());
         let mut compaction = command.spawn().expect("it starts");
 
         // It tells its plan just before it copies.
-        let mut output = BufReader::new(compaction.stdout.take().expect("a pipe"));
+        let mut output = BufReader::new(compaction.stderr.take().expect("a pipe"));
         let mut plan = String::new();
         output.read_line(&mut plan).expect("its output");
-        assert!(!plan.is_empty(), "the compaction of {fs} does not begin");
+        assert!(plan.starts_with("the compaction of"), "{plan}");
         print!("  {plan}");
         let pause_ms = self.random.below(COPY_SPREAD_MS);
         self.cut_beside(compaction, Duration::from_millis(pause_ms));
