@@ -16,7 +16,7 @@ use crate::base::{Answers, find_fs, with_progress};
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, Config, Level};
 use cluster::ids::REGION_BLOCKS;
-use cluster::{BLOCK_SIZE, FsId, MirrorId, NodeId, VecMap, VecSet};
+use cluster::{BLOCK_SIZE, BoxFuture, FsId, MirrorId, NodeId, VecMap, VecSet};
 use failure::{Context, Outcome, bail};
 use pace::TrimPace;
 use reports::events::Kind;
@@ -25,12 +25,14 @@ use sld::{Promise, ReleaseError, Vacancy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::sleep;
 
 /// The interval between two searches. Only space that both find empty goes back, because programs
 /// often fill it again at once.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a command starts again after another change has ended the revision.
-const TRIES: u32 = 5;
+/// The pauses before the further tries of a proof. A failed try ends the revision, and a node
+/// promises nothing until it has entered the next one. With busy HDDs that can take seconds.
+const RETRY_PAUSES_MS: [u64; 4] = [100, 400, 1600, 6400];
 
 type Mirrors = VecSet<MirrorId>;
 
@@ -65,6 +67,20 @@ fn foreseen_gain(config: &Config, fs: FsId, vacancy: Vacancy, excused: &Absentee
 
     let blocks = config.blocks_in(&mirrors) + config.trimmable_of(fs, &regions, excused).blocks();
     blocks.min(config.size_of(fs).saturating_sub(config.reserve_of(fs)))
+}
+
+/// Repeats a proof that another change has interrupted, or that a node was not ready for.
+async fn retried<T, Proof>(prove: impl Fn() -> Proof) -> Result<T, ReleaseError>
+where
+    Proof: Future<Output = Result<T, ReleaseError>>,
+{
+    for pause in RETRY_PAUSES_MS {
+        match prove().await {
+            Err(ReleaseError::Interrupted) => sleep(Duration::from_millis(pause)).await,
+            result => return result,
+        }
+    }
+    prove().await
 }
 
 /// Explains why a file system gives no more space back.
@@ -120,16 +136,11 @@ impl SpaceTopic {
         excused: &Absentees,
     ) -> Result<u64, ReleaseError> {
         let before = self.base.config();
-        let blocks = before.blocks_in(
-            &self
-                .base
-                .sld()
-                .disk(fs)
-                .release(mirrors, excused, &|promise| {
-                    Box::pin(self.collect_promises(promise))
-                })
-                .await?,
-        );
+        let disk = self.base.sld().disk(fs);
+        let ask = |promise| -> BoxFuture<'_, _> { Box::pin(self.collect_promises(promise)) };
+        let gone = retried(|| disk.release(mirrors, excused, &ask)).await?;
+
+        let blocks = before.blocks_in(&gone);
         self.announce_trim(fs, blocks);
         Ok(blocks)
     }
@@ -142,13 +153,10 @@ impl SpaceTopic {
         excused: &Absentees,
     ) -> Result<u64, ReleaseError> {
         let mut blocks = 0;
-        let mut tries = 1;
         loop {
-            match self.release(fs, mirrors, excused).await {
-                Ok(0) => return Ok(blocks),
-                Ok(more) => blocks += more,
-                Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
-                Err(error) => return Err(error),
+            match self.release(fs, mirrors, excused).await? {
+                0 => return Ok(blocks),
+                more => blocks += more,
             }
         }
     }
@@ -190,7 +198,7 @@ impl SpaceTopic {
         let mut earlier = VecMap::<FsId, Vacancy>::new();
         let mut paces = VecMap::<FsId, TrimPace>::new();
         loop {
-            tokio::time::sleep(SEARCH_INTERVAL).await;
+            sleep(SEARCH_INTERVAL).await;
             let config = self.base.config();
             let before = std::mem::take(&mut earlier);
             if config.up().first() != Some(&self.base.cluster().local()) {

@@ -1,11 +1,11 @@
 //! Gives the empty regions of mirrors back that stay in use.
 
 use super::pace::{TrimPace, Urgency};
-use super::{TRIES, name_of};
+use super::{name_of, retried};
 use crate::base::questions::RegionPromiseReply;
 use crate::space::SpaceTopic;
 use cluster::config::{Absentees, RegionSet};
-use cluster::{Config, FsId, NodeId, VecMap, View};
+use cluster::{BoxFuture, Config, FsId, NodeId, VecMap, View};
 use sld::{RegionPromise, ReleaseError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,11 +66,8 @@ impl SpaceTopic {
         excused: &Absentees,
     ) -> Result<RegionSet, ReleaseError> {
         let disk = self.base.sld().disk(fs);
-        let gone = disk
-            .trim(regions, excused, &|promise| {
-                Box::pin(self.collect_region_promises(promise))
-            })
-            .await?;
+        let ask = |promise| -> BoxFuture<'_, _> { Box::pin(self.collect_region_promises(promise)) };
+        let gone = retried(|| disk.trim(regions, excused, &ask)).await?;
         self.announce_trim(fs, gone.blocks());
         Ok(gone)
     }
@@ -83,7 +80,6 @@ impl SpaceTopic {
         excused: &Absentees,
     ) -> Result<u64, ReleaseError> {
         let mut blocks = 0;
-        let mut tries = 1;
         loop {
             let config = self.config_with_reported_space().await;
             regions = config.trimmable_of(fs, &regions, excused);
@@ -92,15 +88,10 @@ impl SpaceTopic {
                 return Ok(blocks);
             }
 
-            match self.trim_regions(fs, &next, excused).await {
-                Ok(gone) if gone.is_empty() => regions = &regions - &next,
-                Ok(gone) => {
-                    blocks += gone.blocks();
-                    regions = &regions - &gone;
-                }
-                Err(ReleaseError::Interrupted) if tries < TRIES => tries += 1,
-                Err(error) => return Err(error),
-            }
+            let gone = self.trim_regions(fs, &next, excused).await?;
+            blocks += gone.blocks();
+            // A proof by tags covers only some regions, so the others get a further turn.
+            regions = &regions - if gone.is_empty() { &next } else { &gone };
         }
     }
 
