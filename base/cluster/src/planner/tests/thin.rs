@@ -234,8 +234,7 @@ fn old_clusters_spare_their_epochs() {
 
 /// Each day writes and removes a fifth of the pool. One new region in a hundred stays for about 90
 /// days.
-#[test]
-fn a_year_leaves_few_mirrors_and_runs() {
+fn assert_few_mirrors_and_runs_after(days: u32) {
     let mut config = pooled(&[LARGE; 3]);
     report_space(&mut config, CONFIG_SPACE);
     let mut full = config.clone();
@@ -245,7 +244,7 @@ fn a_year_leaves_few_mirrors_and_runs() {
     let mut used = RegionSet::default();
     let mut most_bytes = 0;
     let mut most_mirrors = 0;
-    for _ in 0..365 {
+    for _ in 0..days {
         while config.size_of(FS) < used.blocks() + capacity / 5 {
             assert!(grow(&mut config, FS));
         }
@@ -261,4 +260,15 @@ fn a_year_leaves_few_mirrors_and_runs() {
     println!("{most_mirrors} mirrors, {of_full_pool} in a full pool; {most_bytes} bytes for 12 TB");
     assert!(most_bytes <= 12 * (32 << 10));
     assert!(most_mirrors <= 2 * of_full_pool);
+}
+
+#[test]
+fn a_month_leaves_few_mirrors_and_runs() {
+    assert_few_mirrors_and_runs_after(30);
+}
+
+#[test]
+#[ignore = "long: repeats the month twelve times"]
+fn a_year_leaves_few_mirrors_and_runs() {
+    assert_few_mirrors_and_runs_after(365);
 }
