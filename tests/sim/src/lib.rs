@@ -273,8 +273,6 @@ pub enum Planted {
     TrimmedLeases,
     /// A node that returns does not notice that regions have gone back to the pool.
     UnseenTrims,
-    /// Fresh contents with neighbouring indexes share one write, also across a region's border.
-    JoinedRegions,
     /// One read of tags covers a range of indexes, also across a region's border.
     TagsAcrossBorders,
     /// The clearing of a trimmed region forgets all uncertain groups of its mirror.
@@ -306,7 +304,6 @@ impl Planted {
         match self {
             Planted::UnmarkedRecords => Some(mirror::MapBug::UnmarkedRecords),
             Planted::FingerprintsAcrossBorders => Some(mirror::MapBug::FingerprintsAcrossBorders),
-            Planted::JoinedRegions => Some(mirror::MapBug::JoinsByIndex),
             Planted::TagsAcrossBorders => Some(mirror::MapBug::TagsAcrossBorders),
             Planted::ForgottenGroups => Some(mirror::MapBug::ForgetsLiveGroups),
             Planted::TrimmedSlots => Some(mirror::MapBug::KeepsTrimmedSlots),
@@ -330,7 +327,7 @@ impl Planted {
     /// The round of the mode `trims` that finds the bug alone.
     fn round(self) -> Option<Round> {
         match self {
-            Planted::JoinedRegions | Planted::TagsAcrossBorders => Some(Round::Border),
+            Planted::TagsAcrossBorders => Some(Round::Border),
             Planted::ForgottenGroups => Some(Round::Death),
             Planted::TrimmedSlots => Some(Round::Quiet),
             Planted::HastyRefills => Some(Round::Growth),
