@@ -240,6 +240,9 @@ async fn the_other_side_gets_the_regions_again() {
     ] {
         world.apply(Command::Pool(PoolCommand::Rollbacks(command)));
     }
+    world.until_cleared().await;
+    let widening = cluster::planner::next_change(&world.group.config());
+    world.apply(widening.expect("the other copy lacks a region"));
 
     world.in_sync().await;
     assert_eq!(read(&world.at(1), GOES).await, 20);
