@@ -158,6 +158,14 @@ impl MountTopic {
         let _ = disk.flush_frees().await;
     }
 
+    /// Frees the files that programs have just removed on any node. The files of a node that hangs
+    /// keep their space.
+    pub(crate) async fn free_everywhere(&self, id: FsId) {
+        let others = self.base.announce(Notice::Free(id));
+        let all = async { tokio::join!(self.free_for_others(id), others) };
+        let _ = tokio::time::timeout(sld::blocks::recalls::RECALL_TIME_MAX, all).await;
+    }
+
     /// Makes the changes of all nodes durable.
     pub(crate) async fn write_back_everywhere(&self) {
         tokio::join!(self.write_back(), self.base.announce(Notice::Flush));

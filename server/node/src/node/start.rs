@@ -141,7 +141,7 @@ impl Node {
         let mounts = MountTopic::new(&base, &health);
         let snapshots = SnapshotTopic::new(&base, &mounts);
         let damage = DamageTopic::new(&base, &health, &mounts, &snapshots);
-        let redundancy = RedundancyTopic::new(&base, &health, &damage);
+        let redundancy = RedundancyTopic::new(&base, &health, &mounts, &damage);
         let disks = DiskTopic::new(&base, &health, &mounts, &redundancy, own_disks);
         let space = SpaceTopic::new(&base, &mounts, &snapshots, &damage, &redundancy);
         let members = MemberTopic::new(&base, &redundancy);

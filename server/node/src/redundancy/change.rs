@@ -149,6 +149,8 @@ impl RedundancyTopic {
         let mut imagined = Config::clone(&config);
         for &fs in config.filesystems.keys() {
             if !self.damage.keeps_remains(fs) && config.may_shrink(fs, &nobody) {
+                let freeing = self.mounts.free_everywhere(fs);
+                with_progress(answers, || "freeing removed files".into(), freeing).await;
                 let vacancy = self.base.sld().disk(fs).vacancy(&nobody).await.ok()?;
                 imagined = imagined.as_if_trimmed(vacancy.mirrors, &vacancy.regions);
             }

@@ -20,6 +20,7 @@ pub use healing::Replacing;
 use crate::base::NodeBase;
 use crate::damage::DamageTopic;
 use crate::health::HealthTopic;
+use crate::mounts::MountTopic;
 use crate::redundancy::healing::Healer;
 use crate::redundancy::healing::outlook::Outlook;
 use cluster::Config;
@@ -35,6 +36,7 @@ use std::sync::{Arc, OnceLock};
 pub struct RedundancyTopic {
     base: Arc<NodeBase>,
     health: Arc<HealthTopic>,
+    mounts: Arc<MountTopic>,
     damage: Arc<DamageTopic>,
     healer: Healer,
     outlook: Arc<Outlook>,
@@ -48,11 +50,13 @@ impl RedundancyTopic {
     pub(crate) fn new(
         base: &Arc<NodeBase>,
         health: &Arc<HealthTopic>,
+        mounts: &Arc<MountTopic>,
         damage: &Arc<DamageTopic>,
     ) -> Arc<RedundancyTopic> {
         Arc::new(RedundancyTopic {
             base: base.clone(),
             health: health.clone(),
+            mounts: mounts.clone(),
             damage: damage.clone(),
             healer: Healer::default(),
             outlook: Arc::default(),

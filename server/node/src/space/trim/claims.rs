@@ -5,7 +5,6 @@
 
 use super::name_of;
 use super::pace::TrimPace;
-use crate::base::notice::Notice;
 use crate::base::space_claims::Claimant;
 use crate::space::SpaceTopic;
 use cluster::config::Absentees;
@@ -71,11 +70,7 @@ impl SpaceTopic {
                 continue;
             }
 
-            // A program may have removed its files a moment ago.
-            tokio::join!(
-                self.mounts.free_for_others(fs),
-                self.base.announce(Notice::Free(fs))
-            );
+            self.mounts.free_everywhere(fs).await;
             let vacancy = match self.base.sld().disk(fs).vacancy(&nobody).await {
                 Ok(vacancy) => vacancy,
                 Err(error) => {
