@@ -34,7 +34,7 @@ use std::time::Duration;
 const NODES: [usize; 5] = [1, 2, 3, 4, 5];
 const DISK_SIZE: &str = "3500M";
 /// In the end, each of the last two disks must hold all mirrors. Without a limit, the full file
-/// system would take all five, and keep about half of that, because the load goes on using it.
+/// system would take all five, and keep each region that the load goes on using.
 const LIMIT: &str = "2G";
 /// The size of each large file of the load.
 const LARGE_MIB: u64 = 32;
