@@ -42,7 +42,7 @@ struct Source {
     used: u32,
 }
 
-/// What a compaction has done so far.
+/// The work that a compaction has done so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Achieved {
     /// The part of [`Forecast::copied`] that it has dealt with, in blocks.

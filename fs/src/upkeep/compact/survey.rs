@@ -26,7 +26,7 @@ pub struct Region {
     pub may_go: bool,
 }
 
-/// What a compaction would do, in blocks.
+/// The cost and the gain that a survey foresees, in blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
     /// The data that it moves.

@@ -307,7 +307,7 @@ pub(crate) struct GcReply {
     pub gc: TaskReport,
 }
 
-/// What a node knows of the compactions of a file system.
+/// A node reports its run and its last survey of a file system.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CompactionReply {
     pub running: Option<CompactionReport>,
@@ -316,7 +316,7 @@ pub(crate) struct CompactionReply {
     pub activity: u64,
 }
 
-/// What a survey has found that a compaction can gain, and in which state of the file system.
+/// The gain that a survey has foreseen, and the state of the file system at that time.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct SurveyVerdict {
     pub gain_blocks: u64,

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What the nodes of a run have seen of trims and refills.
+/// The trims and refills that the nodes of a run have seen.
 #[derive(Default)]
 pub(crate) struct TrimRecord {
     /// Whether the nodes also read their disks. An image may break those rules until its recovery.
