@@ -1,6 +1,7 @@
 #!/bin/sh
-# previous.sh COMMIT [deb]: builds a release from the history, and prints the path of its program or of its Debian package. Prints
+# previous.sh COMMIT [deb|dist]: builds a release from the history, and prints the path of its program or of its Debian package. Prints
 # nothing without the history. The commit `last` is the last release. PULSAR_PREVIOUS names another directory for these files.
+# The program is not optimised, so its speed means nothing. `dist` builds it as for a package, which takes far longer.
 set -eu
 commit=$1
 [ "$commit" != last ] || commit=c4d81206e1fd555288e529c2e4135898dc133f0c
@@ -28,6 +29,14 @@ build() {
     mv "$previous/trial/pulsar" "$program"
 }
 
+# This build shares nothing with another, because Cargo would take this checkout's crates for those of the release.
+build_dist() {
+    (cd "$source" && PULSAR_COMMIT=$(printf %.7s "$commit") cargo build --quiet --locked --profile dist --target-dir target \
+        --package pulsar-tools --bin pulsar)
+    mv "$source/target/dist/pulsar" "$wanted.new"
+    mv "$wanted.new" "$wanted"
+}
+
 # A short test must not wait for the builds of other releases.
 if [ $# = 1 ] && [ -x "$program" ]; then
     echo "$program"
@@ -44,7 +53,11 @@ if [ ! -e "$wanted" ]; then
     git archive "$commit" | tar -xm -C "$source"
     # The variables of 'cargo test' would rebuild some dependencies.
     unset $(env | grep -oE '^CARGO_(PKG|MANIFEST)_[A-Z_]+')
-    [ -x "$program" ] || build
-    [ $# = 1 ] || mv "$(DPKG_DEB_COMPRESSOR_TYPE=none "$source/packaging/debian/build" "$program" "$source/out")" "$wanted"
+    if [ "${2:-}" = dist ]; then
+        build_dist
+    else
+        [ -x "$program" ] || build
+        [ $# = 1 ] || mv "$(DPKG_DEB_COMPRESSOR_TYPE=none "$source/packaging/debian/build" "$program" "$source/out")" "$wanted"
+    fi
 fi
 echo "$wanted"
