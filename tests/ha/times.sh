@@ -2,7 +2,7 @@
 # Measures how soon an address answers from another node, with Pulsar and with keepalived in the same run: `times.sh PULSAR [ROUNDS]`.
 # It also counts the rounds in which two nodes had the address. It needs root, python3 and keepalived.
 set -eu
-pulsar=$(realpath "$1") dir=$(mktemp -d /var/tmp/pulsar-times.XXXX)
+pulsar=$(realpath "$1") dir=$(mktemp -d "${PULSAR_TEST_DIR:-/var/tmp}/pulsar-times.XXXX")
 trap '"$pulsar" dev --dir "$dir/cluster" down >/dev/null; rm -rf "$dir"' EXIT
 "$pulsar" dev --dir "$dir/cluster" up --netns --disk-size 1G >/dev/null
 "$pulsar" dev --dir "$dir/cluster" on 1 ha add probe --ip 10.77.0.80 >/dev/null

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measures a package of Pulsar beside GlusterFS, Ceph and MooseFS, and makes all tables and plots of the manual's comparison.
+"""Measures a package of Pulsar beside its last release, GlusterFS, Ceph and MooseFS, and makes all measured tables of the manual's benchmarks.
 
-It needs root, Debian 12, 12 GB of RAM and an idle machine, and installs the other systems. Only one system runs at a time. Each result
-is a file in RESULTS, and a second run measures only those that are missing. The pages and plots appear there too.
-PEERS_DIR names the work directory, as for run.sh.
+It needs root, Debian 12, 12 GB of RAM and an idle machine. It installs the other systems, and builds what the options do not name. Only one
+system runs at a time. Each result is a file in RESULTS, and a second run measures only those that are missing. The pages, the plots and
+targets.md appear there too. PEERS_DIR names the work directory, as for run.sh.
 """
 
 import argparse
@@ -16,20 +16,29 @@ import signal
 import sys
 import tempfile
 import time
+import traceback
 from pathlib import Path
 
+import databases
 import files
 import guests
 import report
-from systems import HERE, SYSTEMS, WORK, Failure, run, take_down
+import solo
+import targets
+from systems import HERE, SYSTEMS, WORK, Failure, System, only, run, take_down
 
 TREE = HERE.parent.parent
-TABLES = guests.TABLES | files.TABLES
+# The tables of rates.
+COMPARED = guests.TABLES | files.TABLES | databases.TABLES
+TABLES = COMPARED | solo.TABLES
 # The tables that share one set-up of a system.
-SET_UPS = [["ssd"], ["hdd"], list(files.TABLES)]
+SET_UPS = [[*files.TABLES, *databases.TABLES], ["ssd"], ["hdd"], list(solo.TABLES)]
 # Ceph's other client runs only the jobs with cached reads, and has no column of its own.
 OTHER_CEPH = "ceph-libfuse2"
-OTHER_CEPH_JOBS = [("everyday", "large"), ("everyday", "blocks")]
+OTHER_CEPH_JOBS = [("everyday", "large"), *(("databases", job) for job in TABLES["databases"])]
+PROGRAMS = ["bench", "rotating", "baddisk", "rounds"]
+# A job that has failed gets a new set-up once all others have run.
+ATTEMPTS = 2
 FOREIGN_LOAD_MAX = 0.1
 BEGUN_S = time.monotonic()
 
@@ -46,7 +55,16 @@ def save(path, value):
 
 
 def columns_of(table):
-    return [name for name in SYSTEMS if name != OTHER_CEPH and (name != "bare" or table in guests.TABLES)]
+    """The systems that the manual shows in a table."""
+    if table in solo.TABLES or table == "images":
+        return ["pulsar"]
+    return ["pulsar", *targets.RIVALS, *(["bare"] if table in guests.TABLES else [])]
+
+
+def runs_job(system, table, job):
+    if system == OTHER_CEPH:
+        return (table, job) in OTHER_CEPH_JOBS
+    return table in COMPARED if system == "previous" else system in columns_of(table)
 
 
 def result_path(results, table, job, system):
@@ -54,11 +72,12 @@ def result_path(results, table, job, system):
 
 
 def missing(results, tables, system):
-    if system == OTHER_CEPH:
-        jobs = [(table, job) for table, job in OTHER_CEPH_JOBS if table in tables]
-    else:
-        jobs = [(table, job) for table in tables if system in columns_of(table) for job in TABLES[table]]
+    jobs = [(table, job) for table in tables for job in TABLES[table] if runs_job(system, table, job)]
     return [(table, job) for table, job in jobs if not result_path(results, table, job, system).exists()]
+
+
+def names_of_missing(results, tables, systems):
+    return [f"{table}.{job}.{system}" for system in systems for table, job in missing(results, tables, system)]
 
 
 def unpack(package, directory):
@@ -66,10 +85,23 @@ def unpack(package, directory):
     if package.name.endswith(".deb"):
         run("dpkg-deb", "--extract", package, directory)
         return directory / "usr/sbin/pulsar", True
-    if package.name.endswith(".tar.gz"):
-        run("tar", "--extract", "--file", package, "--strip-components", 1, "--directory", directory)
-        return directory / "pulsar", True
+    if package.name.endswith((".tar.gz", ".rpm")):
+        raise Failure(f"name the Debian package instead of {package.name}; the model of HDDs needs a program that is linked dynamically")
     return Path(shutil.copy(package, directory)), False
+
+
+def build(what, option, *command):
+    if not shutil.which("cargo"):
+        raise Failure(f"cargo is not on root's PATH; build {what} yourself, and name the result with {option}")
+    say(f"building {what}")
+    return run(*command, cwd=TREE).strip()
+
+
+def build_package():
+    architecture = run("dpkg", "--print-architecture").strip()
+    directory = build("the package", "--package", TREE / "packaging/release", "--untagged", "deb", architecture)
+    [package] = Path(directory.splitlines()[-1]).glob(f"*_{architecture}.deb")
+    return package
 
 
 def describe_machine():
@@ -82,8 +114,9 @@ def prepare_results(args):
     """Keeps the program beside the results, so that all of them come from one program on one machine. Returns their conditions."""
     path = args.results / "conditions.json"
     known = json.loads(path.read_text()) if path.exists() else {}
-    if not known and not args.package:
-        raise Failure("name Pulsar's package with --package; 'packaging/release --untagged deb x86_64' builds one")
+    takes_new_package = "pulsar" in args.again and set(args.tables) == set(TABLES)
+    if not args.package and (not known or takes_new_package):
+        args.package = build_package()
     conditions = known | describe_machine() | {"is_smoke": args.smoke}
 
     with tempfile.TemporaryDirectory(dir=args.results) as directory:
@@ -94,7 +127,7 @@ def prepare_results(args):
             conditions["sha256"] = run("sha256sum", program).split()[0]
 
         changed = {key for key in known if known[key] != conditions[key]}
-        if "pulsar" in args.again and set(args.tables) == set(TABLES):
+        if takes_new_package:
             changed -= {"is_packaged", "version", "sha256"}
         if changed:
             differences = ", ".join(f"{key} = {known[key]}" for key in sorted(changed))
@@ -116,18 +149,46 @@ def set_aside(args):
                 path.rename(args.results / "replaced" / path.name)
 
 
+def install(args):
+    """Removes what a run that was killed has left up, and installs what is missing. Any other run of run.sh is not ours to remove."""
+    unfinished = args.results / "is-measuring"
+    if unfinished.exists() and unfinished.read_text() == str(WORK):
+        take_down()
+        solo.take_down(System.program)
+    if (WORK / "made-by-run.sh").exists():
+        raise Failure(f"{WORK} is in use; if no other run needs it, remove it with 'run.sh --down'")
+    if solo.CLUSTERS.exists():
+        raise Failure(f"{solo.CLUSTERS} is in use; if no other run needs it, remove its clusters with 'pulsar dev down', and then itself")
+
+    unfinished.write_text(str(WORK))
+    say("installing the other systems and the programs of the jobs")
+    run(HERE / "run.sh", "--install", "--only", only(SYSTEMS[name] for name in args.systems))
+
+
+def provide_previous(args):
+    """Keeps the last release's program beside the results too."""
+    program = SYSTEMS["previous"].program
+    if program.exists() and "previous" not in args.again:
+        return
+    package = args.previous or build("the last release", "--previous", TREE / "tests/previous.sh", "last", "dist")
+    if not package:
+        raise Failure("this checkout lacks the history of the last release; name its Debian package with --previous")
+    program.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=args.results) as directory:
+        unpack(Path(package), Path(directory))[0].rename(program)
+
+
 def provide_programs(args):
     programs = args.programs
     if not programs:
-        if not shutil.which("cargo"):
-            raise Failure("cargo is not on root's PATH; build bench, rotating and baddisk, and name their directory with --programs")
-        say("building bench, rotating and baddisk")
-        run("cargo", "build", "--profile", "dist", "--workspace", "--bin", "bench", "--bin", "rotating", "--bin", "baddisk", cwd=TREE)
+        build(", ".join(PROGRAMS), "--programs", "cargo", "build", "--profile", "dist", "--workspace", *(f"--bin={name}" for name in PROGRAMS))
         programs = TREE / os.environ.get("CARGO_TARGET_DIR", "target") / "dist"
+    for name in PROGRAMS:
+        if not os.access(programs / name, os.X_OK):
+            raise Failure(f"{programs} lacks the program {name}")
     os.environ["BENCH"] = str(programs.resolve() / "bench")
-    os.environ["PULSAR"] = str(args.results / "pulsar")
-    os.environ["CEPH_CONF"] = str(SYSTEMS["ceph"].dir / "ceph.conf")
-    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    if "previous" in args.systems and missing(args.results, args.tables, "previous"):
+        provide_previous(args)
 
 
 def await_idle_machine():
@@ -142,85 +203,102 @@ def await_idle_machine():
     raise Failure(f"other programs use {guests.busy_share(ticks):.0%} of the processors, and would distort the results; end them first")
 
 
+def set_up(system, table, is_smoke):
+    if table in guests.TABLES:
+        return guests.set_up(system, table, is_smoke)
+    return (solo if table in solo.TABLES else files).set_up(system, is_smoke)
+
+
+def explain(error):
+    """An output that the scripts do not expect must not cost the other jobs their run, so all errors end here."""
+    return str(error) if isinstance(error, Failure) else "".join(traceback.format_exception(error))
+
+
+def keep_logs(directory, text):
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "failure.txt").write_text(text)
+    for log in WORK.glob("logs/*.log"):
+        shutil.copy(log, directory)
+    for log in WORK.glob("fs/pulsar/state/n?/data/pulsard.log"):
+        shutil.copy(log, directory / f"pulsar-{log.parts[-3]}.log")
+
+
 def measure(args, system, jobs):
     """Sets a system up, and runs these jobs until one fails. Returns those after it, which need a new set-up."""
     first_table = jobs[0][0]
-    has_guests = first_table in guests.TABLES
     say(f"setting up {system.name} for the table '{first_table}'")
-    with guests.set_up(system, first_table, args.smoke) if has_guests else files.set_up(system, args.smoke) as target:
+    with set_up(system, first_table, args.smoke) as target:
         for number, (table, job) in enumerate(jobs):
+            path = result_path(args.results, table, job, system.name)
+            begun_s = time.monotonic()
             try:
-                cells, details = target.measure(job) if has_guests else target.measure(table, job)
-            except Failure as failure:
-                say(f"{system.name}, {table}, {job} has failed: {failure}")
+                cells, details = databases.measure(target, table, job) if table in databases.TABLES else target.measure(table, job)
+            except Exception as error:
+                say(f"{system.name}, {table}, {job} has failed: {explain(error)}")
+                keep_logs(args.results / "logs" / path.stem, explain(error))
                 return jobs[number + 1 :]
-            save(result_path(args.results, table, job, system.name), {"title": target.title, "cells": cells, "details": details})
-            figures = ", ".join(report.short(cell["rate"]) + cell["marks"] for cell in cells.values())
-            say(f"{system.name}, {table}, {job}: {figures}")
+            save(path, {"title": target.title, "took_s": time.monotonic() - begun_s, "cells": cells, "details": details})
+            figures = [" ".join(cell[1:]) if table in solo.TABLES else report.short(cell["rate"]) + cell["marks"] for cell in cells.values()]
+            say(f"{system.name}, {table}, {job}: {', '.join(figures)}")
     return []
 
 
-def measure_all(args):
-    work = []
+def measure_missing(args):
     for tables in SET_UPS:
         for name in args.systems:
             jobs = missing(args.results, [table for table in tables if table in args.tables], name)
-            if jobs:
-                work.append((SYSTEMS[name], jobs))
-    if not work:
-        return
+            while jobs:
+                if not args.smoke:
+                    await_idle_machine()
+                try:
+                    jobs = measure(args, SYSTEMS[name], jobs)
+                except Exception as error:
+                    say(f"cannot set {name} up, or take it down: {explain(error)}")
+                    break
 
-    provide_programs(args)
-    # A run that was killed has left its system up. Any other run of run.sh is not ours to remove.
-    unfinished = args.results / "is-measuring"
-    if unfinished.exists() and unfinished.read_text() == str(WORK):
-        take_down()
-    if (WORK / "made-by-run.sh").exists():
-        raise Failure(f"{WORK} is in use; if no other run needs it, remove it with 'run.sh --down'")
 
-    unfinished.write_text(str(WORK))
-    for system, jobs in work:
-        while jobs:
-            if not args.smoke:
-                await_idle_machine()
-            try:
-                jobs = measure(args, system, jobs)
-            except Failure as failure:
-                say(f"cannot set {system.name} up: {failure}")
-                break
-    unfinished.unlink()
+def load(results, table):
+    """Yields each result of a table with its system, in the order of the rows."""
+    for job in TABLES[table]:
+        for system in SYSTEMS:
+            path = result_path(results, table, job, system)
+            if path.exists():
+                yield system, json.loads(path.read_text())
 
 
 def load_tables(results):
     tables = {}
-    for name, jobs in TABLES.items():
+    for name in COMPARED:
         table = tables[name] = report.Table(columns_of(name))
-        for job in jobs:
-            for system in SYSTEMS:
-                path = result_path(results, name, job, system)
-                if not path.exists():
-                    continue
-                result = json.loads(path.read_text())
-                if system == OTHER_CEPH:
-                    table.take_faster("ceph", result["cells"], "¶")
-                else:
-                    table.add(system, result["title"], result["cells"])
+        for system, result in load(results, name):
+            if system == OTHER_CEPH:
+                table.take_faster("ceph", result["cells"], "¶")
+            else:
+                table.add(system, result["title"], result["cells"])
     return tables
 
 
 def write_pages(args, conditions):
-    pages = report.render(TREE, load_tables(args.results), conditions)
-    for name, text in pages.items():
-        (args.results / Path(name).name).write_text(text)
-    say(f"the pages and plots are in {args.results}")
+    tables = load_tables(args.results)
+    solo_rows = {name: [row for _, result in load(args.results, name) for row in result["cells"].values()] for name in solo.TABLES}
+    pages = report.render(TREE, tables, solo_rows, conditions)
+    outputs = {Path(name).name: text for name, text in pages.items()} | {"targets.md": targets.text(tables)}
+    for name, text in outputs.items():
+        (args.results / name).write_text(text)
+    print(outputs["benchmarks.md"], outputs["targets.md"], sep="\n", flush=True)
+    say(f"the pages, the plots and targets.md are in {args.results}")
+    # A second attempt must not hide a wrong result of the first.
+    for path in sorted(args.results.glob("logs/*/failure.txt")):
+        say(f"a job has failed at least once; read {path}")
 
-    lacking = [f"{table}.{job}.{system}" for system in args.systems for table, job in missing(args.results, args.tables, system)]
-    if lacking:
+    lacking = names_of_missing(args.results, args.tables, args.systems)
+    if lacking and not args.with_gaps:
         raise Failure(f"these results are missing, and another run adds them: {' '.join(lacking)}")
     if not args.publish:
         return
-    if any(missing(args.results, TABLES, system) for system in SYSTEMS):
-        raise Failure("the manual needs all tables and all systems; run this again without --tables and --systems")
+    lacking = names_of_missing(args.results, TABLES, ["pulsar"] if args.with_gaps else SYSTEMS)
+    if lacking:
+        raise Failure(f"the manual also needs these results: {' '.join(lacking)}")
     for name, text in pages.items():
         (TREE / name).write_text(text)
     say(f"rewrote {', '.join(pages)}")
@@ -230,9 +308,11 @@ def parse_args():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("results", type=Path, metavar="RESULTS", help="the directory for the results")
-    add("--package", type=Path, metavar="FILE", help="Pulsar's .deb or tarball, or for a trial a program; only the first run needs it")
-    add("--programs", type=Path, metavar="DIR", help="the directory with bench, rotating and baddisk [default: built with cargo]")
+    add("--package", type=Path, metavar="FILE", help="Pulsar's .deb, or for a trial a program [default: built from the last commit]")
+    add("--previous", type=Path, metavar="FILE", help="the same of the last release [default: built by tests/previous.sh]")
+    add("--programs", type=Path, metavar="DIR", help=f"the directory with {', '.join(PROGRAMS)} [default: built with cargo]")
     add("--publish", action="store_true", help="also rewrite the README and the manual in this checkout")
+    add("--with-gaps", action="store_true", help="measure nothing, and accept 'no result' where another system cannot run a job")
     add("--again", nargs="+", choices=SYSTEMS, default=[], metavar="SYSTEM", help="measure these systems again, and keep the others")
     for option, names in ("--systems", list(SYSTEMS)), ("--tables", list(TABLES)):
         add(option, nargs="+", choices=names, default=names, metavar="NAME", help=f"measure only some of: {', '.join(names)}")
@@ -241,6 +321,8 @@ def parse_args():
     args.results = args.results.resolve()
     if args.smoke and args.publish:
         parser.error("the figures of --smoke mean nothing, so it excludes --publish")
+    if args.with_gaps and (args.again or not (args.results / "conditions.json").exists()):
+        parser.error("--with-gaps measures nothing, so it needs the results of a run, and excludes --again")
     if os.geteuid() != 0:
         parser.error("mounts and network namespaces need root; try with sudo")
     return args
@@ -256,10 +338,25 @@ def main():
     except BlockingIOError:
         raise Failure(f"another run uses {args.results}") from None
 
+    # PostgreSQL has a user of its own, who must reach the directories.
+    os.umask(0o022)
+    os.environ["PATH"] = f"{databases.POSTGRES_PROGRAMS}:{os.environ['PATH']}:/usr/sbin:/sbin"
+    os.environ["CEPH_CONF"] = str(SYSTEMS["ceph"].dir / "ceph.conf")
+    System.program = args.results / "pulsar"
+    SYSTEMS["previous"].program = args.results / "previous/pulsar"
+
+    has_work = not args.with_gaps and (args.again or names_of_missing(args.results, args.tables, args.systems))
+    if has_work:
+        install(args)
     conditions = prepare_results(args)
     if args.publish and not conditions["is_packaged"]:
-        raise Failure("the manual shows the figures of a package, and not of a bare program; give --package a .deb or a tarball")
-    measure_all(args)
+        raise Failure("the manual shows the figures of a package, and not of a bare program; give --package a .deb")
+    if has_work:
+        provide_programs(args)
+        say("measuring")
+        for _ in range(ATTEMPTS):
+            measure_missing(args)
+        (args.results / "is-measuring").unlink()
     write_pages(args, conditions)
 
 

@@ -9,28 +9,38 @@ from collections import namedtuple
 from contextlib import contextmanager
 from statistics import median
 
-from systems import JOB_LIMIT_S, NODES, WORK, Failure, run
+from systems import JOB_LIMIT_S, NODES, WORK, Failure, run, summary
 
 ROUNDS = 3
 ROUND_TRIP_MS = 1
 SAMPLE_S = 0.02
 # A smoke run divides all times and sizes by this.
 SMOKE_DIVISOR = 8
+# The jobs take about as long as this, so a rate with such a call says only how long that call has waited.
+STALL_MS = 1000
+# bench gives only the seconds of the jobs on its source tree, which has this many files.
+SOURCE_FILES = 2000
 
-# `words` select suites of bench. Only the jobs that begin with `shown` get a row.
-Suite = namedtuple("Suite", "words seconds mib shown", defaults=[1, 64, ""])
+# `words` select suites of bench. `rows` has the title of each job that gets a row; without it, all get one under bench's names.
+Suite = namedtuple("Suite", "words rows seconds mib options", defaults=[None, 1, 64, ()])
+# The words also match other suites, which this option leaves out.
+EVERYDAY = ("--everyday",)
+REMOVAL = "remove a file that was just renamed"
 TABLES = {
     "everyday": {
         "large": Suite("large file", mib=512),
-        # guests.py has the small writes, which it runs for long enough.
-        "blocks": Suite("blocks", seconds=0.5, shown="read 4 KiB"),
+        "names": Suite("names", {"create": "create an empty file", "stat": "stat", "rename": "rename", "unlink": REMOVAL}, options=EVERYDAY),
+        "small-files": Suite("small files", options=EVERYDAY),
         "fsync": Suite("with fsync", seconds=5),
-        "other-node": Suite("other node"),
+        "source-tree": Suite(
+            "source tree",
+            {job: f"source tree: {job}" for job in ("tar x", "cp -r", "grep -r", "git add", "git status after the pause", "rm -r")},
+            options=("--pause", 2),
+        ),
         "two-nodes": Suite("two nodes"),
-        "sqlite": Suite("sqlite"),
     },
-    "deployments": {"trees": Suite("deployments")},
-    "sharing": {name: Suite(f"sharing: {name}") for name in ("spool", "queue", "mdtest", "replace", "log", "sessions", "pages", "segments")},
+    "deployments": {"trees": Suite("deployments", seconds=0.5)},
+    "sharing": {name: Suite(f"sharing: {name}") for name in ("spool", "queue", "replace", "log", "sessions", "pages", "segments")},
 }
 
 
@@ -40,8 +50,18 @@ def set_up(system, is_smoke):
         yield Mounts(system, network, is_smoke)
 
 
+def clock_s():
+    """The clock of bench."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def stall_mark(longest_calls_ms):
+    """A stall in a single round does not reach the median."""
+    return "◊" if longest_calls_ms and median(longest_calls_ms) > STALL_MS else ""
+
+
 class Timeline:
-    """Samples the processor time of the daemons in the background. bench tells afterwards when each job ran."""
+    """Samples the processor time of the daemons in the background. Each job tells afterwards when it ran."""
 
     def __init__(self, daemons):
         self.daemons = daemons
@@ -62,7 +82,7 @@ class Timeline:
 
     def sample(self):
         self.used_s.append(self.daemons.processor_s())
-        self.moments_s.append(time.clock_gettime(time.CLOCK_BOOTTIME))
+        self.moments_s.append(clock_s())
 
     def sample_all(self):
         while not self.has_ended.wait(SAMPLE_S):
@@ -73,8 +93,10 @@ class Timeline:
         share = (moment_s - self.moments_s[after - 1]) / (self.moments_s[after] - self.moments_s[after - 1])
         return self.used_s[after - 1] + share * (self.used_s[after] - self.used_s[after - 1])
 
-    def each_step_us(self, period):
-        return (self.used_at(period["ended_s"]) - self.used_at(period["begun_s"])) / max(period["steps"], 1) * 1e6
+    def each_step_us(self, periods):
+        """The median of the rounds, or None if the job has not told when it ran."""
+        times_s = [(self.used_at(period["ended_s"]) - self.used_at(period["begun_s"])) / max(period["steps"], 1) for period in periods]
+        return median(times_s) * 1e6 if times_s else None
 
 
 class Mounts:
@@ -83,35 +105,40 @@ class Mounts:
     def __init__(self, system, network, is_smoke):
         self.system = system
         self.network = network
-        self.is_smoke = is_smoke
+        self.rounds = 1 if is_smoke else ROUNDS
+        self.divisor = SMOKE_DIVISOR if is_smoke else 1
         self.title = system.title(has_guests=False)
 
     def measure(self, table, name):
         """Returns the cells of a suite by their titles, and the report of bench."""
-        suite = TABLES[table][name]
-        divisor = SMOKE_DIVISOR if self.is_smoke else 1
-        options = ["--jobs", suite.words, "--seconds", suite.seconds / divisor, "--mib", suite.mib // divisor]
-        options += ["--runs", 1 if self.is_smoke else ROUNDS, "--json", WORK / "bench.json"]
-        if table != "everyday":
-            options += ["--delay", ROUND_TRIP_MS, "--switch", self.network.switch]
+        delay = [] if table == "everyday" else ["--delay", ROUND_TRIP_MS, "--switch", self.network.switch]
+        return self.bench(TABLES[table][name], [self.system.dir / f"n{node}" for node in NODES], *delay)
+
+    def bench(self, suite, dirs, *options):
+        options += ("--jobs", suite.words, "--seconds", suite.seconds / self.divisor, "--mib", suite.mib // self.divisor, *suite.options)
+        options += ("--runs", self.rounds, "--json", WORK / "bench.json")
         if self.system.name == "pulsar":
             # A wrong result of another system only gets a mark.
-            options += ["--coherent", "pulsar"]
-        mounts = ",".join(str(self.system.dir / f"n{node}") for node in NODES)
+            options += ("--coherent", "pulsar")
         with Timeline(self.network.daemons()) as timeline:
-            run(os.environ["BENCH"], *options, f"{self.system.name}={mounts}", limit_s=JOB_LIMIT_S)
+            run(os.environ["BENCH"], *options, f"{self.system.name}={','.join(map(str, dirs))}", limit_s=JOB_LIMIT_S)
 
         report = json.loads((WORK / "bench.json").read_text())
-        cells = {}
-        for figure in report["figures"]:
-            if figure["periods"] and figure["job"].startswith(suite.shown):
-                cells[figure["job"]] = {
-                    "unit": figure["unit"],
-                    "rate": figure["median"],
-                    "processor_us": median(timeline.each_step_us(period) for period in figure["periods"]),
-                    "longest_ms": figure["longest_call_ms"],
-                    "marks": "✗" if report["wrong"] else "",
-                }
-        if not cells:
-            raise Failure(f"bench has measured nothing for '{suite.words}'")
-        return cells, report
+        figures = {figure["job"]: figure for figure in report["figures"]}
+        rows = suite.rows or {job: job for job, figure in figures.items() if figure["periods"]}
+        if not rows or rows.keys() - figures.keys():
+            raise Failure(f"bench has not measured all of '{suite.words}', but only: {', '.join(figures) or 'nothing'}")
+        marks = "✗" if report["wrong"] else ""
+        return {title: cell_of(figures[job], timeline, marks) for job, title in rows.items()}, report
+
+
+def cell_of(figure, timeline, marks):
+    unit = figure["unit"]
+    rates = [figure["min"], figure["median"], figure["max"]]
+    if unit == "s":
+        unit = "per s"
+        rates = [SOURCE_FILES / seconds for seconds in rates]
+    # The long call of a stream is its last fsync, which writes all that the cache has taken.
+    if unit != "MB/s":
+        marks += stall_mark(figure["longest_calls_ms"])
+    return summary(unit, rates, timeline.each_step_us(figure["periods"]), marks) | {"longest_ms": figure["longest_call_ms"]}

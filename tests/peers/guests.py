@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from systems import DISKS, HERE, WORK, run
+from systems import DISKS, HERE, WORK, run, summary
 
 # No command empties Pulsar's cache, so it is too small to matter.
 CACHE_MIB = 32
@@ -34,12 +34,11 @@ Job = namedtuple("Job", "title does_write writes_per_flush", defaults=[None])
 JOBS = {
     "stream-read": Job("sequential reads", False),
     "reads": Job("random reads", False),
-    "mixed": Job("random, 70 % reads", True),
     "sync-writes": Job("random writes with `O_DSYNC`", True, 32),
     "log": Job("a database's log", True, 1),
     "stream-write": Job("sequential writes", True),
 }
-TABLES = {"ssd": list(JOBS), "hdd": ["stream-read", "reads", "sync-writes", "stream-write"]}
+TABLES = {"ssd": list(JOBS), "hdd": ["stream-read", "reads", "sync-writes"]}
 
 
 def children_processor_s():
@@ -54,6 +53,21 @@ def processor_ticks():
 
 def busy_share(ticks):
     return 1 - ticks["idle_ticks"] / ticks["ticks"]
+
+
+def fio(system, network, image, mib, section, seconds, *options):
+    jobs = WORK / "guests.fio"
+    jobs.write_text(system.prepare_fio((HERE.parent / "fio/guests.fio").read_text()))
+    variables = {"IMAGE": str(image), "SIZE": f"{mib}m", "ENGINE": "libaio", "SECONDS_EACH": str(seconds)}
+    text = network.run("fio", "--output-format=json", f"--section={section}", *options, jobs, env=os.environ | variables)
+    return json.loads(text[text.index("{") :])["jobs"][0]
+
+
+def rates(report):
+    sides = report["read"], report["write"]
+    took_s = max(side["runtime"] for side in sides) / 1e3
+    calls = sum(side["total_ios"] for side in sides)
+    return {"calls": calls, "calls_per_s": calls / took_s, "mb_per_s": sum(side["io_bytes"] for side in sides) / 1e6 / took_s}
 
 
 @contextmanager
@@ -91,11 +105,7 @@ class Guest:
                 file.write(bytes([factor]))
 
     def fio(self, section, seconds, *options):
-        jobs = WORK / "guests.fio"
-        jobs.write_text(self.system.prepare_fio((HERE.parent / "fio/guests.fio").read_text()))
-        variables = {"IMAGE": str(self.system.image), "SIZE": f"{self.effort.image_mib}m", "ENGINE": "libaio", "SECONDS_EACH": str(seconds)}
-        text = self.network.run("fio", "--output-format=json", f"--section={section}", *options, jobs, env=os.environ | variables)
-        return json.loads(text[text.index("{") :])["jobs"][0]
+        return fio(self.system, self.network, self.system.image, self.effort.image_mib, section, seconds, *options)
 
     def counts(self):
         """The kernel's counts for this system's disks, and for all processors."""
@@ -115,7 +125,7 @@ class Guest:
             if self.counts()["bytes_written"] - before < QUIET_BYTES_PER_S:
                 return
 
-    def measure(self, section):
+    def measure(self, _table, section):
         """Returns the job's cell by its title, and the figures of each round."""
         job = JOBS[section]
         is_stream = section.startswith("stream")
@@ -129,24 +139,25 @@ class Guest:
 
         seconds = self.effort.read_s
         options = []
-        # The rounds follow the ramp at once, so a system with a log writes it home all the time. The bare disk has none.
-        if job.does_write and self.system.name != "bare":
+        # The rounds follow the ramp at once, so a system with a log writes it home all the time. The bare disk has none, and one write
+        # at a time fills none.
+        if job.does_write and job.writes_per_flush != 1 and self.system.name != "bare":
             seconds = self.effort.write_s
             options = ["--time_based"]
             self.fio(section, self.effort.ramp_s, *options)
         rounds = [self.measure_round(section, seconds, options) for _ in range(self.effort.rounds)]
 
         found = "".join(one["marks"] for one in rounds)
-        cell = {
-            "unit": "MB/s" if is_stream else "per s",
-            "rate": median(one["mb_per_s" if is_stream else "calls_per_s"] for one in rounds),
-            "processor_us": median(one["processor_us"] for one in rounds),
-            "marks": "".join(mark for mark in sorted(set(found)) if 2 * found.count(mark) > len(rounds)),
-        }
+        cell = summary(
+            "MB/s" if is_stream else "per s",
+            [one["mb_per_s" if is_stream else "calls_per_s"] for one in rounds],
+            median(one["processor_us"] for one in rounds),
+            "".join(mark for mark in sorted(set(found)) if 2 * found.count(mark) > len(rounds)),
+        )
         return {job.title: cell}, rounds
 
     def measure_round(self, section, seconds, options):
-        if not JOBS[section].does_write or section == "mixed":
+        if not JOBS[section].does_write:
             self.system.drop_caches()
         daemons = self.network.daemons()
         before = self.counts()
@@ -157,13 +168,9 @@ class Guest:
         counts = self.counts()
         counts.subtract(before)
 
-        sides = report["read"], report["write"]
-        took_s = max(side["runtime"] for side in sides) / 1e3
-        calls = sum(side["total_ios"] for side in sides)
-        return {
-            "calls_per_s": calls / took_s,
-            "mb_per_s": sum(side["io_bytes"] for side in sides) / 1e6 / took_s,
-            "processor_us": max(processor_s, 0) / calls * 1e6,
+        figures = rates(report)
+        return figures | {
+            "processor_us": max(processor_s, 0) / figures["calls"] * 1e6,
             "marks": marks(JOBS[section], report, counts, self.system.copies, self.disk),
             "counts": counts,
             "fio": report,

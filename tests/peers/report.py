@@ -7,8 +7,10 @@ from html import escape
 from pathlib import Path
 from string import Template
 
+import databases
 import files
 import guests
+import solo
 from systems import Failure
 
 COLUMNS = 140
@@ -18,32 +20,43 @@ MARKS = {
     "‡": "A cache served over a tenth of the reads.",
     "§": f"The processors were over {guests.BUSY_SHARE_MAX * 100:.0f} % busy, so they may have limited the rate.",
     "¶": "This is the rate of the servers' own, older ceph-fuse with libfuse 2, which was faster in this job.",
+    "◊": f"Single calls waited for over {files.STALL_MS / 1000:.0f} s, and we do not know why. Such a rate gets no ratio.",
     "✗": "The system gave wrong results in this job, such as old or lost data.",
 }
 # The sections of pages.txt that each page has.
-PAGES = {"README.md": ["speed"], "docs/start/comparison.md": ["score"], "docs/reference/benchmarks.md": ["conditions", "comparison"]}
-PLOTS = {"guests": ["ssd", "hdd"], "speed": ["everyday"], "sharing": ["deployments", "sharing"]}
+PAGES = {"README.md": ["speed"], "docs/start/comparison.md": ["score"], "docs/reference/benchmarks.md": ["conditions", "comparison", "solo"]}
+PLOTS = {"guests": ["ssd", "hdd"], "speed": ["everyday", "databases"], "sharing": ["deployments", "sharing"]}
 HEADINGS = {
     "ssd": f"disks that take {guests.SSD_CALL_MS} ms",
     "hdd": "simulated HDDs",
     "everyday": "disks in RAM, no delay",
+    "databases": "databases, disks in RAM",
+    "images": "disks in RAM",
     "deployments": f"another node's tree, round trip of {files.ROUND_TRIP_MS} ms",
     "sharing": f"shared files, round trip of {files.ROUND_TRIP_MS} ms",
 }
-# The README's words for some rows. Pulsar is behind in the last one by design.
+SOLO_HEADS = {
+    "pauses": ["fault", "median pause", "longest pause"],
+    "failover": ["fault", "system", "median", "longest", "rounds with two owners"],
+    "fronts": ["job", "HDDs alone", "with the SSD"],
+}
+# The README's words for some rows. They include the weak ones.
 HEADLINES = [
     ("MB written to a large file, with `fsync`", "everyday", "write 1 MiB blocks, then fsync"),
     ("small files created with `fsync`", "everyday", "create a file of 4 KiB + fsync + fsync of its directory"),
+    ("files that `tar x` unpacks on one node", "everyday", "source tree: tar x"),
     (f"files that `rsync` replaces in another node's tree, at a round trip of {files.ROUND_TRIP_MS} ms", "deployments", "rsync of changed files"),
     ("files that two nodes create in turns", "everyday", "two nodes: create in one directory, in strict turns"),
-    ("cached random reads of a file that is open for writing", "everyday", "read 4 KiB at random, through a writable descriptor"),
+    ("cached random reads of a file that is open for writing", "databases", databases.CACHED_READS),
+    ("the same in an exclusive volume", "databases", databases.CACHED_READS + databases.IN_VOLUME),
 ]
-SYNCED_ROW = re.compile(r"fsync|sqlite|queue")
+SYNCED_ROW = re.compile(r"fsync|commit|TPC-B|queue")
 SYNC_WRITES = guests.JOBS["sync-writes"].title
 
 
 class Table:
     def __init__(self, systems):
+        # Those with a column. The last release has only cells.
         self.systems = systems
         self.titles = {system: system for system in systems}
         # The cell of each system, by the row's title.
@@ -64,11 +77,24 @@ class Table:
     def cell(self, row, system):
         return self.rows.get(row, {}).get(system)
 
+    def heads(self):
+        return [self.titles[system] for system in self.systems]
+
     def ratio(self, row, system):
         ours, theirs = self.cell(row, "pulsar"), self.cell(row, system)
-        if system == "pulsar" or not ours or not theirs or not ours["rate"] or not theirs["rate"]:
+        if system == "pulsar" or not is_comparable(ours) or not is_comparable(theirs):
             return None
         return ours["rate"] / theirs["rate"]
+
+
+def is_comparable(cell):
+    return bool(cell and cell["rate"] and "◊" not in cell["marks"])
+
+
+def two_digits(ratio):
+    """Runs vary by a third, so further digits would only be noise."""
+    rounded = float(f"{ratio:.2g}")
+    return f"{rounded:,.{max(1 - math.floor(math.log10(rounded)), 0)}f}"
 
 
 def short(value):
@@ -112,8 +138,9 @@ def cell_text(table, row, system, has_longest):
     text = short(cell["rate"]) + marks_of(cell)
     ratio = table.ratio(row, system)
     if ratio:
-        text += f" ({ratio:.2f} ×)"
-    text += f"<br>{cell['processor_us']:,.0f} µs"
+        text += f" ({two_digits(ratio)} ×)"
+    if cell["processor_us"] is not None:
+        text += f"<br>{cell['processor_us']:,.0f} µs"
     if has_longest and cell.get("longest_ms"):
         text += f", longest {short(cell['longest_ms'])} ms"
     return text
@@ -124,7 +151,7 @@ def table_text(name, table):
     for row, cells in table.rows.items():
         unit = next(iter(cells.values()))["unit"]
         rows.append([row, unit, *(cell_text(table, row, system, name == "sharing") for system in table.systems)])
-    return markdown([HEADINGS[name], "unit", *table.titles.values()], rows)
+    return markdown([HEADINGS[name], "unit", *table.heads()], rows)
 
 
 def headlines_text(tables):
@@ -138,19 +165,23 @@ def headlines_text(tables):
             bold = "**" if cell and cell["rate"] == best else ""
             texts.append(f"{bold}{short(cell['rate'])}{bold}{marks_of(cell)}" if cell else "no result")
         rows.append(texts)
-    text = markdown(["per second", *everyday.titles.values()], rows)
+    text = markdown(["per second", *everyday.heads()], rows)
     return f"{text}\n\n{legend(text)}".strip()
 
 
 def score_text(tables, system):
-    ratios = [table.ratio(row, system) for table in tables.values() for row in table.rows]
-    ratios = [ratio for ratio in ratios if ratio]
-    return f"{sum(ratio > 1 for ratio in ratios)} of {len(ratios)}"
+    """Each job counts once, in an ordinary directory. A stall of the other system counts for nobody, and one of Pulsar against it."""
+    is_ahead = []
+    for table in tables.values():
+        for row in filter(databases.needs_nothing, table.rows):
+            if table.cell(row, "pulsar") and is_comparable(table.cell(row, system)):
+                is_ahead.append((table.ratio(row, system) or 0) > 1)
+    return f"{sum(is_ahead)} of {len(is_ahead)}"
 
 
 def plot(tables):
     """Draws each ratio as a bar on a logarithmic scale, where a factor of 100 fills each half."""
-    names_width, half, line = 400, 220, 16
+    names_width, half, line = 520, 220, 16
     middle = names_width + half
     shapes = ['<text x="8" y="22" class="title">How many times as fast Pulsar is. A bar to the left means that it is slower.</text>']
     y = 40
@@ -172,7 +203,7 @@ def plot(tables):
                 if ratio:
                     length = max(-1, min(1, math.log10(ratio) / 2)) * half
                     shapes.append(f'<rect x="{middle + min(length, 0):.1f}" y="{y}" width="{max(abs(length), 1):.1f}" height="13" class="c{color}"/>')
-                    shapes.append(f'<text x="{middle + max(length, 0) + 4:.1f}" y="{y + 11}">{ratio:.2f} ×{marks_of(table.cell(row, system))}</text>')
+                    shapes.append(f'<text x="{middle + max(length, 0) + 4:.1f}" y="{y + 11}">{two_digits(ratio)} ×{marks_of(table.cell(row, system))}</text>')
                 y += line
             y += 6
         shapes.append(f'<line x1="{middle}" x2="{middle}" y1="{top}" y2="{y}"/>')
@@ -192,11 +223,16 @@ svg {{ background: #fff; font: 12px sans-serif }} text {{ fill: #222 }} .title {
 """
 
 
-def values(tables, conditions):
+def values(tables, solo_rows, conditions):
     """The variables of pages.txt."""
     found = conditions | guests.FULL._asdict()
     found |= {"ssd_ms": guests.SSD_CALL_MS, "hdd_slowdown": guests.HDD_STREAM_SLOWDOWN, "cache_mib": guests.CACHE_MIB}
-    found |= {"round_trip_ms": files.ROUND_TRIP_MS, "headlines": headlines_text(tables)}
+    found |= {"round_trip_ms": files.ROUND_TRIP_MS, "headlines": headlines_text(tables), "source_files": f"{files.SOURCE_FILES:,}"}
+    found |= {"sqlite_rows": f"{databases.SQLITE_ROWS:,}", "sqlite_s": databases.SQLITE_S, "shared_buffers_mb": databases.SHARED_BUFFERS_MB}
+    found |= {"pgbench_scale": databases.PGBENCH_SCALE, "pgbench_s": databases.PGBENCH_S}
+    found |= {"pause_rounds": solo.PAUSE_ROUNDS, "silence_s": solo.SILENCE_S, "failover_rounds": solo.FAILOVER_ROUNDS}
+    for name, rows in solo_rows.items():
+        found[name] = markdown(SOLO_HEADS[name], rows)
     for name, table in tables.items():
         found[name] = table_text(name, table)
         found[f"{name}_marks"] = legend(found[name])
@@ -217,12 +253,12 @@ def wrapped(text):
     return "\n\n".join(blocks)
 
 
-def render(tree, tables, conditions):
+def render(tree, tables, solo_rows, conditions):
     """Returns the new text of each page and plot, by its path in the tree."""
     spread_skipped_flushes(tables)
     _, *parts = re.split(r"^=== (\w+)\n", Path(__file__).with_name("pages.txt").read_text(), flags=re.M)
     templates = dict(zip(parts[::2], parts[1::2]))
-    variables = values(tables, conditions)
+    variables = values(tables, solo_rows, conditions)
 
     pages = {}
     for path, sections in PAGES.items():

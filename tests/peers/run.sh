@@ -8,6 +8,7 @@ here=$(dirname "$(realpath "$0")")
 usage() {
     cat <<USAGE
 usage: $0 [OPTIONS] [-- BENCH OPTIONS]
+       $0 --install [--only PEER,...]
        $0 --down
 
 Measures Pulsar and its peers on the same three nodes, with two copies. Needs root.
@@ -28,6 +29,7 @@ The published comparison comes from compare.py, which uses this script.
   --keep           Leave everything up afterwards
   --set-up         Only set everything up, and measure nothing
   --guests         The same for disk images: with a bare disk, RBD, and GlusterFS's settings for images
+  --install        Only install the peers, and all other programs that compare.py needs
   --down           Remove what --keep, --set-up or --guests has left
 
   PULSAR, BENCH    The binaries [default: built with 'cargo build --profile dist']
@@ -125,6 +127,35 @@ start_peer() {
         "$here/$1.sh" "$WORK/fs/$1" >"$WORK/logs/$1.log" 2>&1
 }
 
+provide_tools() { provide 'ip ss pgrep rsync sqlite3 git' 'iproute2 procps rsync sqlite3 git'; }
+
+# A package that cannot be had must end a comparison in its first minutes. compare.py has put PostgreSQL's programs on the PATH.
+install_all() {
+    local peer
+    provide_tools
+    provide 'losetup mkfs.ext4 fio keepalived pgbench initdb dpkg-shlibdeps' 'mount e2fsprogs fio keepalived postgresql dpkg-dev'
+    for peer in "${peers[@]}"; do
+        provide "${programs[$peer]}" "${packages[$peer]}"
+        if [ "$peer" = cephfs ]; then provide_ceph_fuse; fi
+    done
+}
+
+find_binaries() {
+    local built program
+    if [ -z "${PULSAR:-}" ] || [ -z "${BENCH:-}" ]; then
+        command -v cargo >/dev/null || fail "cargo is not on root's PATH; name the binaries with PULSAR and BENCH"
+        (cd "$here/../.." && cargo build --profile dist --workspace --bin pulsar --bin bench --bin rotating --bin baddisk)
+        built=$(cd "$here/../.." && realpath "${CARGO_TARGET_DIR:-target}/dist")
+        : "${PULSAR:=$built/pulsar}" "${BENCH:=$built/bench}"
+    fi
+    for program in "$PULSAR" "$BENCH"; do
+        [ -x "$(type -P "$program")" ] || fail "$program is not a program; check PULSAR and BENCH"
+    done
+    PROGRAMS=$(dirname "$(realpath "$(type -P "$BENCH")")")
+    export PROGRAMS
+    [[ ! $rotating || -x $PROGRAMS/rotating && -x $PROGRAMS/baddisk ]] || fail "--rotating needs the programs rotating and baddisk in $PROGRAMS"
+}
+
 is_ours() { [ -O "$WORK" ] && [ -O "$WORK/made-by-run.sh" ]; }
 
 remove_all() {
@@ -161,7 +192,7 @@ finish() {
     exit "$1"
 }
 
-kept='' ram='' rotating='' delay='' mbit='' fio='' keep='' set_up='' system_ceph_fuse='' down='' sizes=() peers=(moosefs glusterfs cephfs) words=$#
+kept='' ram='' rotating='' delay='' mbit='' fio='' keep='' set_up='' system_ceph_fuse='' down='' install='' sizes=() peers=(moosefs glusterfs cephfs) words=$#
 export FLASH='' GUESTS='' PEERS=$here
 while (($#)); do
     case $1 in
@@ -172,6 +203,7 @@ while (($#)); do
         --keep) keep=1 ;;
         --set-up) set_up=1 ;;
         --guests) set_up=1 GUESTS=1 ;;
+        --install) install=1 ;;
         --down) down=1; ((words == 1)) || misuse "--down takes no other options" ;;
         --disk-size)
             [ -n "${2:-}" ] || misuse "--disk-size needs a size, such as 200G"
@@ -219,18 +251,7 @@ fi
 [[ $WORK =~ ^[A-Za-z0-9_./-]{1,60}$ ]] || fail "PEERS_DIR must be a path of at most 60 letters, digits and _ . / -"
 ! is_ours || fail "$WORK is in use; if no other run needs it, remove it with: $down_command"
 
-if [ -z "${PULSAR:-}" ] || [ -z "${BENCH:-}" ]; then
-    command -v cargo >/dev/null || fail "cargo is not on root's PATH; name the binaries with PULSAR and BENCH"
-    (cd "$here/../.." && cargo build --profile dist --workspace --bin pulsar --bin bench --bin rotating --bin baddisk)
-    built=$(cd "$here/../.." && realpath "${CARGO_TARGET_DIR:-target}/dist")
-    : "${PULSAR:=$built/pulsar}" "${BENCH:=$built/bench}"
-fi
-for program in "$PULSAR" "$BENCH"; do
-    [ -x "$(type -P "$program")" ] || fail "$program is not a program; check PULSAR and BENCH"
-done
-PROGRAMS=$(dirname "$(realpath "$(type -P "$BENCH")")")
-export PROGRAMS
-[[ ! $rotating || -x $PROGRAMS/rotating && -x $PROGRAMS/baddisk ]] || fail "--rotating needs the programs rotating and baddisk in $PROGRAMS"
+if [ ! "$install" ]; then find_binaries; fi
 
 mkdir -p "$WORK"
 if [ ! -O "$WORK" ] || [ -n "$(ls -A "$WORK")" ]; then fail "$WORK is removed at the end, so it must be new, or empty and root's"; fi
@@ -242,11 +263,15 @@ trap 'finish 130' INT
 trap 'finish 141' PIPE
 trap 'finish 143' TERM
 mkdir "$WORK"/{pids,logs,fs}
+if [ "$install" ]; then
+    install_all
+    exit
+fi
 ln -s "$(realpath "$(type -P "$PULSAR")")" "$WORK/pulsar"
 ln -s "$PROGRAMS/rotating" "$WORK/rotating"
 if [ "$ram" ]; then mount -t tmpfs -o mode=755 peers "$WORK/fs"; fi
 
-provide 'ip ss pgrep rsync sqlite3' 'iproute2 procps rsync sqlite3'
+provide_tools
 if [ "$rotating$FLASH" ]; then provide 'losetup mkfs.ext4 python3' 'mount e2fsprogs python3'; fi
 if [ "$fio$GUESTS" ]; then provide 'fio python3' 'fio python3'; fi
 

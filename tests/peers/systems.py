@@ -7,20 +7,21 @@ import subprocess
 import time
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 
 HERE = Path(__file__).resolve().parent
 WORK = Path(os.environ.get("PEERS_DIR", "/var/tmp/pulsar-peers")).resolve()
 DISKS = WORK / "fs/disks"
 NODES = (1, 2, 3)
 # A job that takes longer has met a system that hangs.
-JOB_LIMIT_S = 420
+JOB_LIMIT_S = 600
 
 
 class Failure(Exception):
     """Something that a person must look into. The results so far stay."""
 
 
-def run(*command, limit_s=None, **options):
+def run(*command, limit_s=None, statuses=(0,), **options):
     words = [str(word) for word in command]
     process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, errors="replace", **options)
     try:
@@ -30,9 +31,14 @@ def run(*command, limit_s=None, **options):
     finally:
         # Nothing waits for it, because a call on a mount that hangs may end only with that mount.
         process.kill()
-    if process.returncode != 0:
+    if process.returncode not in statuses:
         raise Failure(f"'{' '.join(words)}' ended with status {process.returncode}:\n{(errors or output)[-3000:]}")
     return output
+
+
+def summary(unit, rates, processor_us=None, marks=""):
+    """The cell of a table, from the rates of a job's rounds."""
+    return {"unit": unit, "rate": median(rates), "slowest": min(rates), "fastest": max(rates), "processor_us": processor_us, "marks": marks}
 
 
 def dev(verb, *words, **options):
@@ -87,6 +93,9 @@ class System:
     copies = 2
     # The options of run.sh that it always needs.
     options = ()
+    is_pulsar = False
+    # The program `pulsar`, which compare.py sets. The other systems need it for their network.
+    program = None
 
     def __init__(self, name, peer=None):
         self.name = name
@@ -120,16 +129,20 @@ class System:
     @contextmanager
     def alone(self, *options):
         """Sets the system up with these options of run.sh, and yields its network."""
-        peer = "none" if self.name in ("pulsar", "bare") else self.peer
         try:
-            run(HERE / "run.sh", "--ram", "--only", peer, *self.options, *options)
-            if self.name != "pulsar":
+            run(HERE / "run.sh", "--ram", "--only", only([self]), *self.options, *options, env=os.environ | {"PULSAR": str(self.program)})
+            if not self.is_pulsar:
                 # Pulsar's cluster has only provided the network.
                 run("umount", "--internal-only", *(WORK / f"fs/pulsar/n{node}" for node in NODES))
                 dev("kill", *NODES)
             yield Network()
         finally:
             take_down()
+
+
+def only(systems):
+    """The value of run.sh's option --only."""
+    return ",".join(system.peer for system in systems if system.peer not in ("pulsar", "bare")) or "none"
 
 
 def take_down():
@@ -139,8 +152,15 @@ def take_down():
 
 
 class Pulsar(System):
+    is_pulsar = True
+
     def title(self, has_guests):
         return "Pulsar (FUSE)"
+
+
+class LastRelease(Pulsar):
+    def title(self, has_guests):
+        return run(self.program, "--version").strip()
 
 
 class GlusterFS(System):
@@ -196,6 +216,8 @@ class Bare(System):
 
 ALL = [
     Pulsar("pulsar"),
+    # It runs directly after the package, because a machine's speed drifts.
+    LastRelease("previous", "pulsar"),
     GlusterFS("glusterfs"),
     Ceph("ceph", "cephfs"),
     CephWithLibfuse2("ceph-libfuse2", "cephfs"),
