@@ -456,6 +456,13 @@ pub trait Mirrors: Send + Sync + 'static {
         None
     }
 
+    /// Call this before a proposal that ends a revision with a new epoch, unless that is urgent. It
+    /// waits a few seconds at most, until no node has writes in flight to slow disks. The epoch
+    /// then has nothing to write again.
+    fn lull(&self, _revision: cluster::Revision) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Advances the node's logical clock to at least `seen`, which comes from a token message, and
     /// returns it. Versions made from now on are greater than any that the sender had made.
     fn advance_clock(&self, seen: u64) -> u64;

@@ -28,7 +28,7 @@ use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
 use cluster::config::{RegionSet, Regions, Revert};
-use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, Revision, VecMap, VecSet};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -59,6 +59,7 @@ pub(crate) type TakeSpace<'a> = &'a mut dyn FnMut(&[Target], usize) -> bool;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub epoch: Epoch,
+    pub revision: Revision,
     /// This incarnation of the node as a writer, if the node is a member.
     pub writer: Option<Writer>,
     /// Whether the mirrors have recovered, so that writes may be sent.
@@ -390,6 +391,15 @@ pub(crate) struct ClientCore {
     last_counter: u64,
     /// The pause that each slow disk has last asked for.
     pauses: VecMap<DiskId, Duration>,
+    lull: Option<Lull>,
+}
+
+/// The last time in which no further groups were to go to slow disks.
+#[derive(Clone, Copy, Debug)]
+struct Lull {
+    /// It ends with this revision.
+    revision: Revision,
+    has_expired: bool,
 }
 
 impl ClientCore {
@@ -460,6 +470,8 @@ impl ClientCore {
         take_space: TakeSpace<'_>,
         out: &mut Vec<Output>,
     ) {
+        let is_slow = self.is_slow(mirror);
+        let is_held = is_slow && self.is_in_lull();
         let Some(writer) = self.facts.writer else {
             return;
         };
@@ -478,12 +490,47 @@ impl ClientCore {
             writer,
             epoch: self.facts.epoch,
             targets,
-            is_slow: targets.iter().any(|t| self.pauses.contains_key(&t.disk)),
+            is_slow,
         };
         // A copy would refuse new groups while it lacks an earlier one.
-        if queue.resend_lost(route, self.last_counter, take_space, out) {
+        if queue.resend_lost(route, self.last_counter, take_space, out) && !is_held {
             queue.send_waiting(route, &mut self.last_counter, clock, take_space, out);
         }
+    }
+
+    fn is_slow(&self, mirror: MirrorId) -> bool {
+        !self.pauses.is_empty() && self.scatter_pause(mirror).is_some()
+    }
+
+    /// Sends no further groups to slow disks until a revision ends. Returns false if that revision
+    /// has had its lull, because a proposal that keeps failing must not starve the writers.
+    pub(crate) fn begin_lull(&mut self, revision: Revision) -> bool {
+        let is_new = self.lull.is_none_or(|last| last.revision < revision);
+        if is_new {
+            self.lull = Some(Lull {
+                revision,
+                has_expired: false,
+            });
+        }
+        is_new
+    }
+
+    /// Ends a lull before its revision. The caller must then call `pump` for all mirrors.
+    pub(crate) fn end_lull(&mut self, revision: Revision) {
+        if let Some(lull) = &mut self.lull {
+            lull.has_expired |= lull.revision == revision;
+        }
+    }
+
+    fn is_in_lull(&self) -> bool {
+        self.lull
+            .is_some_and(|lull| !lull.has_expired && lull.revision >= self.facts.revision)
+    }
+
+    /// Whether a lull still waits for groups in flight.
+    pub(crate) fn is_draining(&self) -> bool {
+        let mut sending = self.queues.iter().filter(|(_, queue)| queue.sent > 0);
+        self.is_in_lull() && sending.any(|(mirror, _)| self.is_slow(*mirror))
     }
 
     /// Records the pause that a disk has asked for. Returns whether any disk is slow now.

@@ -11,7 +11,7 @@ use crate::contents::count_blocks;
 use crate::format::{Checksum, Digest, TagEntry, seal};
 use crate::repairs::positions::{NodeReport, Positions};
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 /// One incarnation of a node, as the origin of writes.
@@ -251,6 +251,9 @@ pub(crate) enum Request {
     ReadBack { mirror: MirrorId, blocks: Vec<u32> },
     /// Asks for the empty regions of a mirror. It needs `Level::GUARDS`. Reply: `EmptyRegions`.
     EmptyRegions { mirror: MirrorId },
+    /// Asks the node to let its writes to slow disks finish, and to hold further ones until this
+    /// revision ends. It concerns no disk, and needs `Level::GUARDS`. Reply: `Written`.
+    Lull(Revision),
 }
 
 /// How much of a region a server reads for [`Request::Inspect`].

@@ -11,6 +11,7 @@ mod free_space;
 pub(crate) mod inquiry;
 mod interface;
 mod lost;
+mod lull;
 pub(crate) mod mending;
 mod newer;
 mod owners;

@@ -685,7 +685,7 @@ impl Server {
                 self.completed(self.view().epoch(), disk, mirror, writer, upto);
                 Reply::Written
             }
-            Request::HasSpace | Request::Write(_) => Reply::Refused,
+            Request::HasSpace | Request::Write(_) | Request::Lull(_) => Reply::Refused,
         };
         Ok((reply, Vec::new()))
     }

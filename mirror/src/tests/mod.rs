@@ -27,6 +27,7 @@ mod governor;
 mod growth;
 mod held_up;
 mod kept_copies;
+mod lulls;
 mod older;
 mod owners;
 mod pace;

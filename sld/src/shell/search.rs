@@ -349,6 +349,9 @@ impl DiskShared {
             return SearchResult::Nothing;
         };
 
+        if growth.plans_epoch() {
+            self.node.mirrors.lull(config.revision()).await;
+        }
         let answer = self.node.cluster.propose(growth).await;
         self.await_view(|_| true).await;
         let is_refused = matches!(

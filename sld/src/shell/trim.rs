@@ -114,6 +114,9 @@ impl PulsarDisk {
                 return Ok(regions);
             }
 
+            // This comes first, because a promise lasts only a few seconds.
+            shared.node.mirrors.lull(revision).await;
+
             let idle_everywhere = async |regions: RegionSet| {
                 let promise = RegionPromise {
                     fs: shared.fs,

@@ -289,6 +289,9 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
     fn scatter_pause(&self, mirror: MirrorId) -> Option<std::time::Duration> {
         self.inner.scatter_pause(mirror)
     }
+    fn lull(&self, revision: cluster::Revision) -> BoxFuture<'_, ()> {
+        self.inner.lull(revision)
+    }
     fn advance_clock(&self, seen: u64) -> u64 {
         self.inner.advance_clock(seen)
     }

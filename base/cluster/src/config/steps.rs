@@ -7,8 +7,8 @@
 //! - No step uses an area that holds a copy, or that is not cleared.
 
 use super::{
-    Applied, Choice, Config, CopyMap, FsInfo, Level, MapForm, Member, MemberState, MirrorInfo,
-    REGION, Regions, Runs, refuse,
+    Applied, Choice, Command, Config, CopyMap, FsInfo, Level, MapForm, Member, MemberState,
+    MirrorInfo, PoolCommand, REGION, Regions, Runs, refuse,
 };
 use crate::VecSet;
 use crate::ids::{DiskId, FsId, MirrorId, REGION_BLOCKS, Revision};
@@ -185,6 +185,16 @@ impl PlanStep {
         })
     }
 
+    /// Whether it needs a new epoch. The other steps begin only a revision.
+    fn begins_epoch(&self) -> bool {
+        !matches!(
+            self,
+            PlanStep::AddMirror { .. }
+                | PlanStep::AddScatteredMirror(..)
+                | PlanStep::ForStructures(_)
+        )
+    }
+
     /// Whether it begins the move of a copy.
     #[must_use]
     pub fn is_move(&self) -> bool {
@@ -217,6 +227,17 @@ impl PlanStep {
             _ => return None,
         };
         Some(NewMirror { fs, blocks, copies })
+    }
+}
+
+impl Command {
+    /// Whether it is a plan of the planner that begins an epoch.
+    #[must_use]
+    pub fn plans_epoch(&self) -> bool {
+        let Command::Pool(PoolCommand::Steps(_, steps)) = self else {
+            return false;
+        };
+        steps.iter().any(PlanStep::begins_epoch)
     }
 }
 
@@ -257,17 +278,10 @@ impl Config {
         }
 
         self.retire_empty();
-        if steps.iter().all(|step| {
-            matches!(
-                step,
-                PlanStep::AddMirror { .. }
-                    | PlanStep::AddScatteredMirror(..)
-                    | PlanStep::ForStructures(_)
-            )
-        }) {
-            self.revise();
-        } else {
+        if steps.iter().any(PlanStep::begins_epoch) {
             self.epoch = self.epoch.next();
+        } else {
+            self.revise();
         }
 
         Ok(applied)

@@ -8,7 +8,7 @@ use crate::api::{
 };
 use crate::message::TAGS_MAX;
 use crate::shell::meters;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, FsId, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, FsId, MirrorId, NodeId, Revision};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -118,6 +118,10 @@ impl Mirrors for Client {
             return None;
         }
         self.core.lock().scatter_pause(mirror)
+    }
+
+    fn lull(&self, revision: Revision) -> BoxFuture<'_, ()> {
+        Box::pin(self.lull_everywhere(revision))
     }
 
     fn advance_clock(&self, seen: u64) -> u64 {

@@ -149,6 +149,7 @@ pub(crate) fn facts(view: &View) -> Facts {
     let thin = config.mirrors.iter().filter(|(_, info)| info.is_thin());
     Facts {
         epoch: view.epoch(),
+        revision: config.revision(),
         writer,
         ready: view.recovered >= Layer::Mirror,
         mirrors: mirrors.chain(kept).collect(),

@@ -208,7 +208,7 @@ impl Client {
         self.wake.notify_one();
     }
 
-    fn tick(&self) {
+    pub(super) fn tick(&self) {
         let lease = self.cluster.lease_valid();
         self.step(|core, out| core.tick(lease, out));
         let busy = self.core.lock().busy();

@@ -110,6 +110,15 @@ impl Receiver for MessageHandler {
                     server.completed(epoch, disk, mirror, writer, upto);
                 }
             }
+            Request::Lull(revision) => {
+                let Some(client) = self.client.upgrade() else {
+                    return;
+                };
+                tasks.spawn_unboxed(async move {
+                    client.lull_here(revision).await;
+                    rpc.answer(from.node, id, epoch, Reply::Written);
+                });
+            }
             request => {
                 let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
                     // The sender retries after a pause.

@@ -308,6 +308,9 @@ async fn report_all(client: &Client, view: &View, mut endings: mpsc::Receiver<En
 
 /// Reports copies as in sync. Copies that could not be recorded stay in the list.
 async fn report(client: &Client, view: &View, done: &mut Vec<(MirrorId, DiskId)>) {
+    let revision = client.cluster.view().borrow().config.revision();
+    client.lull_everywhere(revision).await;
+
     match client
         .cluster
         .propose(Command::MembersSynced {

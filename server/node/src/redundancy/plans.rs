@@ -59,6 +59,9 @@ impl RedundancyTopic {
             }
             *self.pending_drops.lock() = checks.pending_drops(config);
 
+            if command.as_ref().is_some_and(Command::plans_epoch) {
+                self.base.mirror.mirrors().lull(config.revision()).await;
+            }
             if let Some(command) = command
                 && let Err(why) = self.base.cluster.propose(command).await
             {
