@@ -666,17 +666,17 @@ fn programs_start_amid_echoes_of_close() {
                 .unwrap(),
         )
     };
-    amid(close, || {
-        scene.await_echoes();
-        for _ in 0..100 {
-            assert!(
-                Command::new(scene.here.join("program"))
-                    .status()
-                    .unwrap()
-                    .success()
-            );
+    amid(close, || scene.await_echoes());
+
+    // A true writer would rightly get `ETXTBSY` beside the program. So the two take turns, and each
+    // echo arrives during the following starts.
+    for _ in 0..50 {
+        close();
+        for _ in 0..2 {
+            let status = Command::new(scene.here.join("program")).status();
+            assert!(status.unwrap().success());
         }
-    });
+    }
 
     scene.events();
     close();
