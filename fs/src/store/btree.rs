@@ -21,10 +21,12 @@
 
 mod bound;
 mod branches;
+mod cursor;
 mod node;
 
 pub(crate) use bound::{TORN, widen_torn};
 pub(crate) use branches::{Branch, branches};
+pub(crate) use cursor::Cursor;
 pub use node::{Node, VALUE_MAX};
 
 use super::format::{
@@ -463,28 +465,14 @@ pub(crate) async fn range_in(
     keys: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, Bytes)>> {
-    let mut from = keys.start;
+    let mut cursor = Cursor::at(source, host, keys.start).await?;
     let mut found = Vec::new();
-    loop {
-        let leaf = leaf(source, host, from).await?;
-        let start = leaf.node.search(from).unwrap_or_else(|i| i);
-        for index in start..leaf.node.len() {
-            let key = leaf.node.key(index);
-            if found.len() == max {
-                return Ok(found);
-            }
-            let value = leaf
-                .node
-                .value(index)
-                .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?;
-            found.push((key, value));
-        }
-
-        match leaf.high {
-            Some(high) if found.len() < max && high > from && high < keys.end => from = high,
-            _ => return Ok(found),
-        }
+    while found.len() < max
+        && let Some(entry) = cursor.next_entry(keys.end).await?
+    {
+        found.push(entry);
     }
+    Ok(found)
 }
 
 /// The blocks of the nodes on the path from the root to a key.

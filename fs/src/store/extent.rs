@@ -274,20 +274,48 @@ pub(crate) async fn check_places(
     Ok(())
 }
 
+/// Walks through the runs of a file in order, from leaf to leaf.
+pub(crate) struct Runs<'a> {
+    inode: &'a Inode,
+    /// The walk skips the runs that end at this block of the file, or before it.
+    from: u64,
+    /// The record before the cursor, with its stored length, until the walk has passed it.
+    record: Option<Run>,
+    cursor: btree::Cursor<'a>,
+}
+
+impl<'a> Runs<'a> {
+    /// Begins with the run that holds block `from`, or with the first one after it.
+    pub(crate) async fn at(source: Source<'a>, inode: &'a Inode, from: u64) -> Result<Runs<'a>> {
+        let after = from.saturating_add(1);
+        Ok(Runs {
+            inode,
+            from,
+            record: before(source, inode, after).await?,
+            cursor: btree::Cursor::at(source, inode, after).await?,
+        })
+    }
+
+    pub(crate) async fn next_run(&mut self) -> Result<Option<Run>> {
+        loop {
+            let following = match self.cursor.next_entry(u64::MAX).await? {
+                Some((at, value)) => Some(Run::decode(at, &value, self.inode)?),
+                None => None,
+            };
+            let record = std::mem::replace(&mut self.record, following);
+            let end = following.map_or(u64::MAX, |next| next.at);
+            let run = record.and_then(|run| run.clip(run.at, end));
+            let run = run.filter(|run| run.end() > self.from);
+            if run.is_some() || following.is_none() {
+                return Ok(run);
+            }
+        }
+    }
+}
+
 /// The run that holds block `at`, or the first one after it.
 pub(crate) async fn next(source: Source<'_>, inode: &Inode, at: u64) -> Result<Option<Run>> {
-    let following = match at.checked_add(1) {
-        Some(from) => btree::range(source, inode, from, 2).await?,
-        None => Vec::new(),
-    };
-    let mut runs = Vec::new();
-    if let Some((key, value)) = btree::floor(source, inode, at).await? {
-        runs.push(Run::decode(key, &value, inode)?);
-    }
-    for (key, value) in &following {
-        runs.push(Run::decode(*key, value, inode)?);
-    }
-    Ok(visible(&runs).find(|run| run.end() > at))
+    Runs::at(source, inode, at).await?.next_run().await
 }
 
 /// The last run that begins before block `at`.

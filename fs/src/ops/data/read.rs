@@ -210,12 +210,13 @@ impl FileSystem {
 
         let mut at = offset / BS;
         let source = Source::disk(self.disk());
+        let mut runs = extent::Runs::at(source, &inode, at).await?;
         let found = loop {
             if extent::may_have_false_holes(self.disk(), &inode) {
                 // A program that skips a false hole would copy it as zeros.
                 extent::map(source, &inode, at, at + 1).await?;
             }
-            match (extent::next(source, &inode, at).await?, what) {
+            match (runs.next_run().await?, what) {
                 (None, Seek::Data) => return Err(FsError::NoAddress),
                 (None, Seek::Hole) => break at,
                 (Some(run), Seek::Data) if !run.unwritten => break run.at.max(at),

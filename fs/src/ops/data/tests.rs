@@ -254,6 +254,35 @@ fn random_operations_match_a_vector() {
 }
 
 #[test]
+fn a_seek_reads_each_leaf_once() {
+    const BLOCKS: u64 = 2000;
+    run(async {
+        let f = fixture(&[10_000]).await;
+        let file = f.file(b"image").await;
+        // Neighbours in the file lie far apart on the disk, so each block is a run of its own.
+        for at in (0..BLOCKS).step_by(2).chain((1..BLOCKS).step_by(2)) {
+            let data = Payload::new(0, &[7; 4096]);
+            let written = f.fs.write(file, At::Offset(at * BS), data, false);
+            written.await.unwrap();
+        }
+        let last = Payload::new(0, &[7; 4096]);
+        let written = f.fs.write(file, At::Offset(2 * BLOCKS * BS), last, false);
+        written.await.unwrap();
+
+        let inode = f.fs.inode(file).await.unwrap();
+        let runs = extent::map(Source::disk(f.fs.disk()), &inode, 0, BLOCKS);
+        let runs = runs.await.unwrap().len() as u64;
+        let leaves = inode.root().unwrap().len() as u64;
+        assert!(runs > BLOCKS / 2 && leaves > 2 && leaves < runs / 20);
+
+        let before = f.disk.reads();
+        assert_eq!(f.fs.seek(file, 1, Seek::Hole).await, Ok(BLOCKS * BS));
+        let reads = f.disk.reads() - before;
+        assert!(reads <= leaves + 3, "{reads} reads for {leaves} leaves");
+    });
+}
+
+#[test]
 fn fragments_deepen_the_tree_temporarily() {
     run(async {
         let f = fixture(&[40_000]).await;
