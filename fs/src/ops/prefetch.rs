@@ -233,7 +233,7 @@ impl FileSystem {
 
     /// Completes `fetch_inodes`, which is content with shared tokens, and cannot ask for a token
     /// that a look-up has just asked for. A token that is missing afterwards was taken back.
-    async fn await_exclusive(&self, files: &[Ino]) -> Result<()> {
+    pub(crate) async fn await_exclusive(&self, files: &[Ino]) -> Result<()> {
         let wants = Vec::from_iter(files.iter().map(|ino| (ino.object(), Mode::Exclusive)));
         self.disk.ask_ahead(&wants);
         for want in wants {

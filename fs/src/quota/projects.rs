@@ -22,6 +22,8 @@ use std::iter::successors;
 
 /// The number of names that a walk keeps in memory for one directory.
 const PORTION: usize = 1024;
+/// The number of tokens for which a marking asks together.
+const TOKENS_AT_ONCE: usize = 512;
 
 /// The number of the task whose token lets one caller at a time change projects.
 pub const PROJECTS_TASK: u32 = 5;
@@ -491,19 +493,44 @@ impl FileSystem {
                 .then_some((top, 2)),
         );
 
-        while let Some((dir, cookie)) = pending.pop() {
-            for entry in self.portion_of(dir, cookie, &mut pending).await? {
-                if Box::pin(self.mark(Some(dir), entry.ino, marking)).await?
-                    && entry.kind == FileKind::Directory
-                {
-                    pending.push((entry.ino, 2));
+        while !pending.is_empty() {
+            // Small directories share their requests for tokens.
+            let mut entries = Vec::new();
+            while entries.len() < TOKENS_AT_ONCE
+                && let Some((dir, cookie)) = pending.pop()
+            {
+                let portion = self.portion_of(dir, cookie, &mut pending).await?;
+                entries.extend(portion.into_iter().map(|entry| (dir, entry)));
+            }
+
+            for some in entries.chunks(TOKENS_AT_ONCE) {
+                Box::pin(self.fetch_for_marks(some, marking.from)).await;
+                for (dir, entry) in some {
+                    if Box::pin(self.mark(Some(*dir), entry.ino, marking)).await?
+                        && entry.kind == FileKind::Directory
+                    {
+                        pending.push((entry.ino, 2));
+                    }
+                    seen += 1;
+                    progress("marking files", seen, 0);
                 }
-                seen += 1;
-                progress("marking files", seen, 0);
             }
         }
 
         Ok(marking.marked > before)
+    }
+
+    /// Fetches the exclusive tokens of those entries that still name a project. Programs on other
+    /// nodes keep the others. It ignores errors, because `mark` meets them again.
+    async fn fetch_for_marks(&self, entries: &[(Ino, DirEntry)], from: u32) {
+        let mut unmarked = Vec::new();
+        for (_, entry) in entries {
+            let found = self.inode(entry.ino).await;
+            if found.is_ok_and(|inode| inode.project == from) {
+                unmarked.push(entry.ino);
+            }
+        }
+        let _ = self.await_exclusive(&unmarked).await;
     }
 
     /// Marks an inode if it is still in a directory. Returns whether it has the new project.
