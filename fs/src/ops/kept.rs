@@ -11,6 +11,8 @@
 //! Invariants:
 //! - The file loses its parent record with its name. So no crash puts it into `lost+found` later.
 //! - The task waits for no token, because it holds those of all undecided files.
+//! - One commit frees only files of one directory. A node that returns from an absence keeps or
+//!   drops the objects of a commit together, so a wider one would tie unrelated changes.
 //! - Whoever needs or reports free space asks the kernel first. Its next request can overtake the
 //!   news that it has forgotten a file.
 //!
@@ -41,6 +43,8 @@ const GRACE: Duration = Duration::from_millis(100);
 const ROUND_MAX: Duration = Duration::from_secs(1);
 /// Beyond this number of undecided files, an unlink keeps its file at once.
 const UNDECIDED_MAX: usize = 1024;
+/// The most files that one commit frees. With snapshots, its work grows with their square.
+const BATCH_FILES_MAX: usize = 32;
 
 /// A file that a kernel may hold.
 #[derive(Clone)]
@@ -84,17 +88,28 @@ enum Remains {
 /// The work that an unlink must do after its commit.
 pub(super) struct Unlinked {
     hold: Hold,
+    dir: Ino,
     /// `None` if it must keep the file at once.
     remains: Option<Remains>,
 }
 
 struct Undecided {
     hold: Hold,
+    /// The directory in which it had its name.
+    dir: Ino,
     remains: Remains,
     token: Held,
     /// When the task stops waiting, and asks the kernel.
     due: Instant,
     is_forgotten: bool,
+}
+
+/// The orphans that one commit frees.
+#[derive(Default)]
+struct Batch {
+    /// Each inode, with its further blocks.
+    orphans: Vec<(Ino, Vec<BlockNo>)>,
+    tokens: Vec<Held>,
 }
 
 #[derive(Default)]
@@ -150,7 +165,8 @@ impl Work<'_> {
         if matches!(remains, Some(Remains::InSnapshot)) {
             self.spared = None;
         }
-        Ok(Some(Unlinked { hold, remains }))
+        let dir = name.dir;
+        Ok(Some(Unlinked { hold, dir, remains }))
     }
 
     /// Returns `None` if a file cannot stay undecided.
@@ -200,7 +216,7 @@ impl FileSystem {
 
     /// Takes over the tokens of an unlink that has committed.
     pub(super) fn end_unlink(&self, unlinked: Option<Unlinked>, tokens: Held) {
-        let Some(Unlinked { hold, remains }) = unlinked else {
+        let Some(Unlinked { hold, dir, remains }) = unlinked else {
             return;
         };
         let Some(remains) = remains else {
@@ -209,6 +225,7 @@ impl FileSystem {
 
         let file = Undecided {
             hold,
+            dir,
             remains,
             token: tokens.without_base(),
             due: Instant::now() + GRACE,
@@ -312,37 +329,49 @@ impl FileSystem {
                 (files.rounds_begun, ready)
             };
 
-            for file in ready {
-                let ino = file.hold.ino;
-                // A commit for no mount would count as a revocation in that of the file.
-                self.begin_call(Some(file.hold.mount));
-                if let Err(error) = self.decide(file).await {
-                    tracing::debug!(%ino, %error, "a removed file joins the queue of orphans");
-                    self.queue_orphan(ino);
-                }
-            }
+            self.decide_all(ready).await;
 
             let rounds_ended = &self.kept_files.rounds_ended;
             rounds_ended.send_modify(|ended| *ended = round.max(*ended));
         }
     }
 
-    /// Frees or keeps a file, and gives up its token.
-    async fn decide(&self, file: Undecided) -> Result<()> {
+    /// Frees or keeps some files, and gives up their tokens.
+    async fn decide_all(&mut self, mut files: Vec<Undecided>) {
+        let origin = |file: &Undecided| (file.hold.mount.0, file.dir);
+        files.sort_by_key(origin);
+        let mut files = files.into_iter().peekable();
+        while let Some(first) = files.peek() {
+            let common = origin(first);
+            // A commit for no mount would count as a revocation in that of the files.
+            self.begin_call(Some(first.hold.mount));
+
+            let mut batch = Batch::default();
+            while batch.orphans.len() < BATCH_FILES_MAX
+                && let Some(file) = files.next_if(|file| origin(file) == common)
+            {
+                let ino = file.hold.ino;
+                if let Err(error) = self.decide(file, &mut batch).await {
+                    self.leave_to_queue(ino, &error);
+                }
+            }
+            self.free_batch(batch).await;
+        }
+    }
+
+    /// Keeps a file and gives up its token, or adds both to a batch.
+    async fn decide(&self, file: Undecided, batch: &mut Batch) -> Result<()> {
         let ino = file.hold.ino;
         let is_held = !file.is_forgotten && file.hold.lasts();
-        let mut work = self.work_under(file.token);
-        work.tx.set_duty(Duty::Removal);
-
         match file.remains {
             Remains::Orphan(_) if is_held => self.keep(file.hold),
             Remains::Orphan(owned) => {
-                let free = work.tx.free(ino.object(), ino.block(), &[]);
-                work.tx.free_after(ino.object(), owned, free);
-                work.commit_expendable().await?;
-                self.kept_files.released.fetch_add(1, Ordering::SeqCst);
+                batch.orphans.push((ino, owned));
+                batch.tokens.push(file.token);
             }
             Remains::InSnapshot if is_held => {
+                let mut work = self.work_under(file.token);
+                work.tx.set_duty(Duty::Removal);
                 work.revive_nameless(ino, file.hold.generation).await?;
                 match work.commit().await {
                     Ok(_token) => self.keep(file.hold),
@@ -353,6 +382,30 @@ impl FileSystem {
             Remains::InSnapshot => {}
         }
         Ok(())
+    }
+
+    async fn free_batch(&self, batch: Batch) {
+        let inodes = Vec::from_iter(batch.orphans.iter().map(|(ino, _)| *ino));
+        let mut work = self.work_under(Held::united(batch.tokens));
+        work.tx.set_duty(Duty::Removal);
+        for (ino, owned) in batch.orphans {
+            let free = work.tx.free(ino.object(), ino.block(), &[]);
+            work.tx.free_after(ino.object(), owned, free);
+        }
+
+        if let Err(error) = work.commit_expendable().await {
+            for ino in inodes {
+                self.leave_to_queue(ino, &error);
+            }
+            return;
+        }
+        let released = &self.kept_files.released;
+        released.fetch_add(inodes.len() as u64, Ordering::SeqCst);
+    }
+
+    fn leave_to_queue(&self, ino: Ino, error: &FsError) {
+        tracing::debug!(%ino, %error, "a removed file joins the queue of orphans");
+        self.queue_orphan(ino);
     }
 
     async fn revive_and_keep(self, hold: Hold) -> Result<()> {
@@ -366,10 +419,10 @@ impl FileSystem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Caller;
     use crate::ops::data::{Allocate, At, Payload};
     use crate::testing::fixture::{Fixture, fixture};
     use crate::upkeep::gc::GcOptions;
+    use crate::{Caller, NewNode};
     use cluster::BLOCK_SIZE;
     use cluster::config::Title;
 
@@ -477,6 +530,41 @@ mod tests {
             plain.unlink(b"old").await;
             let _mount = unlink(&mounted, Silent { holds: false }).await;
             assert_eq!(mounted.fs.stat_fs().await, plain.fs.stat_fs().await);
+        }
+    }
+
+    /// A refused commit leaves its files to the queue of orphans.
+    #[tokio::test(start_paused = true)]
+    async fn files_of_a_directory_share_commits() {
+        for is_refused in [false, true] {
+            let f = fixture(&MIRRORS).await;
+            let fs = f.fs.for_call(Some(MountId(0)));
+            let kernel = Arc::new(Silent { holds: false });
+            fs.call().unwrap().set_kernel(kernel);
+            let caller = Caller::default();
+            let inner = fs.make(&caller, fs.root(), b"dir", NewNode::Directory, 0o755);
+            let dirs = [fs.root(), inner.await.unwrap().ino];
+
+            let mut files = Vec::new();
+            for number in 0..4 * BATCH_FILES_MAX {
+                let dir = dirs[number % 2];
+                let made = fs.make(&caller, dir, b"old", NewNode::File, 0o644);
+                let file = made.await.unwrap().ino;
+                let data = Payload::new(0, &[7; 9000]);
+                fs.write(file, At::Offset(0), data, false).await.unwrap();
+                fs.unlink(&caller, dir, b"old").await.unwrap();
+                files.push(file);
+            }
+
+            f.disk.record();
+            f.disk.refuse_commits(is_refused.into());
+            f.fs.free_removed().await;
+            let commits = f.disk.recorded().len();
+            assert!(is_refused || commits == 4, "{commits}");
+            for file in files {
+                assert_eq!(f.fs.attributes(file).await, Err(FsError::Stale));
+            }
+            assert!(f.fs.report().await.is_sound());
         }
     }
 

@@ -140,6 +140,16 @@ impl Held {
         }
     }
 
+    /// Unites the tokens of several operations, for work that wants no more.
+    pub(super) fn united(all: impl IntoIterator<Item = Held>) -> Held {
+        let sets = |held: Held| held.base.into_iter().chain(held.others);
+        Held {
+            base: None,
+            others: all.into_iter().flat_map(sets).collect(),
+            modes: VecMap::new(),
+        }
+    }
+
     pub(crate) fn covers(&self, want: Want) -> bool {
         self.modes.get(&want.0).is_some_and(|held| *held >= want.1)
     }
