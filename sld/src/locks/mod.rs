@@ -13,12 +13,14 @@
 
 pub mod client;
 pub mod deferred;
+pub mod difference;
 pub mod master;
 pub mod message;
 pub mod table;
 
 pub use client::{LockClient, LockOutput};
 pub use deferred::Deferred;
+pub use difference::Difference;
 pub use master::LockMaster;
 pub use message::{
     Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockSpace, LockTarget, Wait,

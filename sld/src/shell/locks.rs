@@ -14,8 +14,8 @@ use crate::api::{DiskError, ObjectId};
 use crate::locks::client::MasterOf;
 use crate::locks::master::Early;
 use crate::locks::{
-    Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput,
-    LockOwner, LockRange, LockRequest, LockSpace, LockTarget, Wait,
+    Deferred, Difference, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage,
+    LockOutput, LockOwner, LockRange, LockRequest, LockSpace, LockTarget, Wait,
 };
 use crate::planted::{Bug, Planted};
 use crate::tokens::message::Membership;
@@ -56,7 +56,7 @@ impl SavedLocks {
 }
 
 /// A lock that a process of this node holds, in the form that outlives a crash of its daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
     /// The locked file.
     pub target: LockTarget,
@@ -500,27 +500,28 @@ impl Locks {
         self.node.state.lock().epoch_of_locks()
     }
 
-    /// The locks that `owner` holds on an object.
+    /// The locks that `owner` holds on an object, in ascending order.
     #[must_use]
     pub fn claims(&self, object: ObjectId, owner: u64) -> Vec<Claim> {
+        self.claims_since(object, owner, &[]).new
+    }
+
+    /// How the result of `claims` differs from an earlier one.
+    #[must_use]
+    pub fn claims_since(&self, object: ObjectId, owner: u64, known: &[Claim]) -> Difference<Claim> {
         let state = self.node.state.lock();
-        let mut claims = Vec::new();
-        for target in
-            [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space })
-        {
-            let claim = |&HeldLock {
-                             range, kind, pid, ..
-                         }| Claim {
+        let claims_in = |space| {
+            let target = LockTarget { object, space };
+            state.client.locks_of(target, owner).map(move |lock| Claim {
                 target,
                 owner,
-                range,
-                kind,
-                pid,
-            };
-            claims.extend(state.client.locks_of(target, owner).map(claim));
-        }
-
-        claims
+                range: lock.range,
+                kind: lock.kind,
+                pid: lock.pid,
+            })
+        };
+        let held = claims_in(LockSpace::Record).chain(claims_in(LockSpace::Flock));
+        Difference::between(known, held)
     }
 
     /// The locks that this node has got after an epoch, and those that it has called free. `None`

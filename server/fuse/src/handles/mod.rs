@@ -28,11 +28,11 @@ use crate::mount_state::handle_bits::{
     BITS, DIRECT, LOCKABLE_DIRECTORY, MAPPABLE, SYNCHRONOUS, UNNOTICED,
 };
 use crate::mount_state::{Fact, MountState};
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
 use sld::Claim;
-use sld::locks::LockRange;
+use sld::locks::{Difference, LockRange};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,8 +52,8 @@ pub(crate) struct Handles {
     owners: Mutex<HashMap<u64, BTreeSet<u64>>>,
     /// Handles through which a write has failed.
     failed: Mutex<BTreeSet<u64>>,
-    /// By the kernel's inode number and the owner: the locks that the mount state has.
-    noted_locks: Mutex<HashMap<(u64, u64), HashSet<Claim>>>,
+    /// By the kernel's inode number and the owner: the locks that the mount state has, ascending.
+    noted_locks: Mutex<HashMap<(u64, u64), Vec<Claim>>>,
     /// It follows `noted_locks`.
     pub(crate) turns: Turns,
     pub(crate) users: Users,
@@ -205,29 +205,34 @@ impl Handles {
         lost
     }
 
-    /// Makes the mount state show the locks that an owner holds on a file now.
-    pub(crate) fn note_locks(&self, ino: u64, owner: LockOwner, held: impl FnOnce() -> Vec<Claim>) {
+    /// Makes the mount state show the locks that an owner holds on a file now. `since` compares
+    /// these with the noted ones.
+    pub(crate) fn note_locks(
+        &self,
+        ino: u64,
+        owner: LockOwner,
+        since: impl FnOnce(&[Claim]) -> Difference<Claim>,
+    ) {
+        let key = (ino, owner.0);
         let mut noted = self.noted_locks.lock();
-        let held = held();
-        if held.is_empty() && noted.is_empty() {
+        let changes = since(noted.get(&key).map_or(&[], Vec::as_slice));
+        if changes.new.is_empty() && changes.ended.is_empty() {
             return;
         }
 
-        let before = noted.remove(&(ino, owner.0)).unwrap_or_default();
-        let now = HashSet::from_iter(held);
-        for claim in now.difference(&before) {
+        for claim in &changes.new {
             self.mount_state.note(Fact::Lock(*claim));
         }
-        for claim in before.difference(&now) {
+        for claim in &changes.ended {
             self.mount_state.erase(Fact::Lock(*claim));
         }
-        self.turns.note(
-            (ino, owner.0),
-            before.difference(&now),
-            now.difference(&before),
-        );
-        if !now.is_empty() {
-            noted.insert((ino, owner.0), now);
+        self.turns
+            .note(key, changes.ended.iter(), changes.new.iter());
+
+        let claims = noted.entry(key).or_default();
+        changes.apply(claims);
+        if claims.is_empty() {
+            noted.remove(&key);
         }
     }
 

@@ -39,7 +39,7 @@ use fs::{FsError, Ino};
 use fuser::{FileHandle, LockOwner, OpenFlags};
 use nix::libc;
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{FileUse, Locks, NodeSet, Question};
+use sld::{Claim, FileUse, Locks, NodeSet, Question};
 use std::future::{pending, poll_fn};
 use std::io;
 use std::sync::Arc;
@@ -269,9 +269,9 @@ impl Right {
 
     fn note(&self) {
         let ino = self.directory.ino;
-        let claims = || self.locks.claims(ino.object(), self.owner());
+        let since = |noted: &[Claim]| self.locks.claims_since(ino.object(), self.owner(), noted);
         let owner = LockOwner(self.owner());
-        self.cx.handles.note_locks(ino.0, owner, claims);
+        self.cx.handles.note_locks(ino.0, owner, since);
         self.cx.mount_state.note_epoch(self.locks.epoch());
     }
 

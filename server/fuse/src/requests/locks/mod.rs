@@ -26,7 +26,7 @@ use crate::mount_state::Fact;
 use fs::{Ino, meters};
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use sld::calls::{Cause, waiting_for};
-use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
+use sld::locks::{Difference, LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use sld::{Claim, Locks, ObjectId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -442,16 +442,18 @@ impl Context {
     /// asks their process.
     fn note_locks(&self, node: INodeNo, owner: LockOwner, caller: Option<&Rights>) {
         let Some(locks) = &self.locks else { return };
-        self.handles.note_locks(node.0, owner, || {
-            let claims = locks.claims(ObjectId::Inode(node.0), owner.0);
-            let of_process = || Rights::new(Thread(claims.first()?.pid), None, None).user();
+        self.handles.note_locks(node.0, owner, |noted| {
+            let changes = locks.claims_since(ObjectId::Inode(node.0), owner.0, noted);
+            let first = noted.first().or(changes.new.first());
+            let of_process = || Rights::new(Thread(first?.pid), None, None).user();
             let user = || {
                 caller
                     .map_or_else(of_process, Rights::user)
                     .unwrap_or(NO_USER)
             };
-            self.lock_limit.note((node.0, owner.0), claims.len(), user);
-            claims
+            let count = noted.len() + changes.new.len() - changes.ended.len();
+            self.lock_limit.note((node.0, owner.0), count, user);
+            changes
         });
         self.mount_state.note_epoch(locks.epoch());
     }
@@ -536,7 +538,8 @@ impl Context {
         let locks = self.locks.as_ref()?;
         let object = ObjectId::Inode(node.0);
         let owners = owners.into_iter().inspect(|owner| {
-            self.handles.note_locks(node.0, *owner, Vec::new);
+            let all_end = |noted: &[Claim]| Difference::between(noted, []);
+            self.handles.note_locks(node.0, *owner, all_end);
             self.lock_limit.note((node.0, owner.0), 0, || NO_USER);
         });
         let owners: Vec<LockOwner> = owners

@@ -149,8 +149,7 @@ impl<'a> Turn<'a> {
 
     fn owner_has_locks(&self) -> bool {
         let Applicant { target, owner, .. } = *self.applicant;
-        let claims = self.locks.claims(target.object, owner.0);
-        claims.iter().any(|claim| claim.target == target)
+        self.locks.holds(target, owner.0).is_some()
     }
 
     /// Returns whether the master has granted the lock.
