@@ -3,12 +3,12 @@
 use cluster::shell::heap;
 use libmimalloc_sys::{mi_malloc, mi_zalloc};
 use mimalloc::MiMalloc;
-use nix::libc;
 use std::alloc::{GlobalAlloc, Layout};
 
 /// mimalloc aligns each block to a word. Its functions for other alignments take twice as long.
 const WORD_BYTES: usize = size_of::<usize>();
-/// The smallest allocation whose pages are worth a system call when the caches shrink.
+/// The smallest allocation whose pages are worth a system call when the caches shrink. mimalloc
+/// keeps large buffers side by side, and returns none of them while a neighbour is in use.
 const DISCARDED_BYTES_MIN: usize = 64 << 10;
 
 /// mimalloc, with a count of the live heap, and a tally for the tests.
@@ -37,27 +37,6 @@ fn count(bytes: usize) {
     if cfg!(debug_assertions) {
         cluster::shell::tally::count_allocation();
     }
-}
-
-/// Gives the whole pages within an allocation to the kernel. mimalloc keeps large buffers side by
-/// side, and returns none of them while one of their neighbours is in use.
-///
-/// # Safety
-/// The caller must own these bytes, and must not need their contents again.
-#[cold]
-unsafe fn discard(start: *mut u8, bytes: usize) {
-    // SAFETY: the function has no preconditions.
-    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    let Ok(page_bytes) = usize::try_from(page_bytes) else {
-        return;
-    };
-    let skipped = start.addr().wrapping_neg() % page_bytes;
-    let length = bytes.saturating_sub(skipped) / page_bytes * page_bytes;
-    let first_page = start.wrapping_add(skipped);
-
-    // SAFETY: these pages lie within the caller's bytes. If the call fails, they only stay in
-    // memory, and an allocator has nobody to tell.
-    unsafe { libc::madvise(first_page.cast(), length, libc::MADV_DONTNEED) };
 }
 
 // SAFETY: each method passes its arguments on to mimalloc. The count allocates nothing.
@@ -97,7 +76,7 @@ unsafe impl GlobalAlloc for Allocator {
         heap::freed(layout.size());
         if layout.size() >= DISCARDED_BYTES_MIN && daemon::memory::is_fitting_caches() {
             // SAFETY: the caller gives these bytes up, and mimalloc does not have them yet.
-            unsafe { discard(old, layout.size()) };
+            unsafe { daemon::memory::discard(old, layout.size()) };
         }
         // SAFETY: the caller keeps the same contract, and mimalloc has allocated the memory.
         unsafe { MiMalloc.dealloc(old, layout) }

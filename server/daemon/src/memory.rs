@@ -5,8 +5,10 @@
 
 use linux::look;
 use linux::mounts::Mounted;
+use nix::libc;
 use node::{CACHE_BYTES_MIN, Memory, Node};
 use reports::size::human;
+use sld::blocks::slabs::{self, Page};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// This many calls of `cluster::buffer::trim` empty even a full pool of the smallest buffers.
 const POOL_TRIMS: usize = 1536;
+/// The free pages of the caches keep this much memory, so that a busy cache causes no page faults.
+const FREE_PAGE_BYTES_MAX: usize = 2 << 20;
 
 static RELEASE: OnceLock<fn()> = OnceLock::new();
 static IS_FITTING: AtomicBool = AtomicBool::new(false);
@@ -33,6 +37,35 @@ pub fn is_fitting_caches() -> bool {
 /// Sets the function that makes the program's allocator return its free memory to the kernel.
 pub fn set_release(release: fn()) {
     RELEASE.get_or_init(|| release);
+}
+
+/// Gives the whole pages within some bytes to the kernel.
+///
+/// # Safety
+/// The caller must own these bytes, and must not need their contents again.
+#[cold]
+pub unsafe fn discard(start: *mut u8, bytes: usize) {
+    // SAFETY: the function has no preconditions.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    let Ok(page_bytes) = usize::try_from(page_bytes) else {
+        return;
+    };
+    let skipped = start.addr().wrapping_neg() % page_bytes;
+    let length = bytes.saturating_sub(skipped) / page_bytes * page_bytes;
+    let first_page = start.wrapping_add(skipped);
+
+    // SAFETY: these pages lie within the caller's bytes. If the call fails, they only stay in
+    // memory, and an allocator has nobody to tell.
+    unsafe { libc::madvise(first_page.cast(), length, libc::MADV_DONTNEED) };
+}
+
+/// Gives the pages of the single blocks that the caches have dropped to the kernel.
+fn discard_free_pages() {
+    slabs::discard_free(&mut |row: &mut [Page]| {
+        let bytes = row.len() * cluster::BLOCK_SIZE;
+        // SAFETY: the pages of a row are free, and follow each other without a gap.
+        unsafe { discard(row[0].as_mut_ptr(), bytes) };
+    });
 }
 
 /// The names that one version of the control groups uses for memory.
@@ -56,15 +89,16 @@ const VERSION_2: Controller = Controller {
     reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
 };
 
-/// Adapts the caches until the node stops.
-pub(crate) async fn follow(node: Weak<Node>) {
+/// Returns the free pages of the caches to the kernel until the node stops. With `adapts_caches`,
+/// it also sets their limit.
+pub(crate) async fn follow(node: Weak<Node>, adapts_caches: bool) {
     let mut hierarchies = None;
     let mut next_idle_poll = Instant::now();
     let mut has_warned = false;
 
     while let Some(node) = node.upgrade() {
         let is_idle = node.sld().block_bytes() < CACHE_BYTES_MIN / 2;
-        if !is_idle || Instant::now() >= next_idle_poll {
+        if adapts_caches && (!is_idle || Instant::now() >= next_idle_poll) {
             next_idle_poll = Instant::now() + IDLE_POLL_INTERVAL;
             match measure(&mut hierarchies) {
                 Ok(memory) => {
@@ -87,6 +121,10 @@ pub(crate) async fn follow(node: Weak<Node>) {
         }
 
         drop(node);
+        if slabs::discardable_bytes() > FREE_PAGE_BYTES_MAX {
+            // A blocking thread does this, because gigabytes of pages take about a second.
+            let _ = tokio::task::spawn_blocking(discard_free_pages).await;
+        }
         sleep(POLL_INTERVAL).await;
     }
 }

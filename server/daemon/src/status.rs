@@ -55,7 +55,8 @@ impl Commands {
             self.services.overview(),
             Box::pin(self.volumes_overview(fresh))
         );
-        status.heap_bytes = heap::live_bytes();
+        let free_page_bytes = sld::blocks::slabs::free_bytes() as u64;
+        status.heap_bytes = heap::live_bytes().saturating_sub(free_page_bytes);
         services.add_to(&mut status);
         self.report_addresses(&mut status);
         if status.current {

@@ -27,6 +27,7 @@
 //! Excludes: dirty blocks (`writeback`), the fetches themselves (the shell).
 
 use super::packed::Packed;
+use super::slabs;
 use crate::api::{Block, Extent, ObjectId, RUN_MAX, RUN_MIN};
 use cluster::{BLOCK_SIZE, BlockNo};
 use lru::LruCache;
@@ -304,7 +305,7 @@ impl<W> Cache<W> {
         });
 
         // The block may outlive its neighbours, and must not keep their common buffer alive.
-        let data = Block::copy_from_slice(data);
+        let data = slabs::copy(data);
         if matches!(kind, Kind::Data | Kind::Free) {
             self.put(
                 block,
@@ -424,7 +425,7 @@ impl<W> Cache<W> {
             for (block, data) in
                 all.filter(|(block, _)| !(blocks.start..blocks.end()).contains(block))
             {
-                let blocks = [Block::copy_from_slice(data)].into();
+                let blocks = [slabs::copy(data)].into();
                 let origin = run.origins.get((block.index - start.index) as usize);
                 self.put(
                     block,

@@ -7,6 +7,7 @@ pub mod packed;
 pub mod recalls;
 pub mod scatter;
 pub mod search;
+pub mod slabs;
 pub mod vetting;
 pub mod writeback;
 pub mod young;

@@ -438,9 +438,8 @@ fn keep_up(
     ));
     let mount_points = crate::mounts::mount_points::MountPoints::of(&settings.state_dir);
     node.spawn(mount_points.follow_fstab(Arc::downgrade(node)));
-    if settings.cache_mib.is_none() {
-        node.spawn(crate::memory::follow(Arc::downgrade(node)));
-    }
+    let adapts_caches = settings.cache_mib.is_none();
+    node.spawn(crate::memory::follow(Arc::downgrade(node), adapts_caches));
     node.spawn(follow_store(
         Arc::downgrade(node),
         running.store_failure.clone(),

@@ -66,13 +66,16 @@ const PROGRAM_MIB: u64 = 280;
 /// Of the bytes that the cache gives up, the kernel gets at least this share.
 const RETURNED_PERCENT_MIN: u64 = 85;
 
-/// Writes a database, and reads it twice in pieces of 128 KiB, so that the daemon caches all of it.
-const READER: &str = "import os, sys
-pieces = int(sys.argv[1]) >> 17
+/// Writes a database, and reads it twice in random order, so that the daemon caches all of it.
+const READER: &str = "import os, random, sys
+size, piece = int(sys.argv[1]), int(sys.argv[2])
 fd = os.open('n1/database', os.O_RDWR | os.O_CREAT)
-for piece in range(pieces): os.write(fd, bytes(1 << 17))
+for _ in range(size >> 17): os.write(fd, bytes(1 << 17))
 os.fsync(fd)
-for piece in 2 * list(range(pieces)): os.pread(fd, 1 << 17, piece * 61 % pieces << 17)";
+places = list(range(0, size, piece))
+for seed in range(2):
+    random.Random(seed).shuffle(places)
+    for at in places: os.pread(fd, piece, at)";
 
 /// Takes its memory step by step, and waits for the daemon while the group is nearly full. So a
 /// busy machine only prolongs the test, but a daemon that keeps its memory stops the program.
@@ -134,6 +137,17 @@ impl Drop for MemoryGroup {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn the_cache_gives_way_to_a_program() {
+    give_way_after_reads_of(128 << 10);
+}
+
+/// The cache keeps such pieces as single blocks, and those that stay lie all over its memory.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn small_pages_give_their_memory_back() {
+    give_way_after_reads_of(16 << 10);
+}
+
+fn give_way_after_reads_of(piece_bytes: u64) {
     let Some(group) = MemoryGroup::new() else {
         return harness::skip("cannot make a control group with a limit for memory");
     };
@@ -151,7 +165,7 @@ fn the_cache_gives_way_to_a_program() {
 
     sh(
         cluster.dir(),
-        &format!("python3 reader.py {DATABASE_BYTES}"),
+        &format!("python3 reader.py {DATABASE_BYTES} {piece_bytes}"),
     );
     let status = cluster.status(1).expect("a status");
     let cached = bytes_of(&status, "cached_bytes");
