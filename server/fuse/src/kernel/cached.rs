@@ -76,7 +76,7 @@ pub(crate) use super::replies::{Data, Reach};
 use crate::mount_state::MountState;
 pub(crate) use answers::{Answer, ReplyKind};
 pub(crate) use changes::Changing;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use inode::{Inode, Rest};
 pub(crate) use pages::Refresh;
 use parking_lot::Mutex;
@@ -117,6 +117,9 @@ pub(crate) fn spread(ino: u64, count: usize) -> usize {
 struct Shard {
     /// Boxed, so that spare space costs little when the table grows.
     inodes: HashMap<u64, Box<Inode>>,
+    /// The files whose mode an access control list has widened, until a probe finds it in the
+    /// kernel. `Inode` has no byte left for this.
+    widened: HashSet<u64>,
     /// The last revocation of any inode that is not in the table.
     revoked: u64,
     /// When a death last made versions unreliable. A read that began earlier may bring old pages.

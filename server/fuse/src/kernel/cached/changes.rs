@@ -141,6 +141,18 @@ impl KernelCache {
         }
     }
 
+    /// Like `unsettle`, for a file whose mode has only gained rights. The kernel may cache the
+    /// replies about it, because it asks again if it drops one, or if its cache refuses an access.
+    /// Only it would not ask a third time, so that GETATTR waits for a probe.
+    pub(crate) fn widen(&self, ino: u64) {
+        let number = self.next_moment();
+        let mut shard = self.shard(ino).lock();
+        if let Some(inode) = shard.get_mut(&ino) {
+            inode.outdate_replies(number);
+            shard.widened.insert(ino);
+        }
+    }
+
     /// Attributes of an inode changed on this node, and no reply carries them. Returns what to
     /// invalidate.
     pub(crate) fn changed(&self, ino: u64) -> Forgotten {

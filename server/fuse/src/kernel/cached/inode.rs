@@ -250,8 +250,13 @@ impl Inode {
 
     /// Marks the kernel's attributes as possibly outdated.
     pub(super) fn unsettle(&mut self, number: u64) {
-        self.revoked = number;
         self.settled = false;
+        self.outdate_replies(number);
+    }
+
+    /// Marks the replies that are in flight as possibly outdated.
+    pub(super) fn outdate_replies(&mut self, number: u64) {
+        self.revoked = number;
         if let Some(replies) = self.replies_mut() {
             replies.revoke();
         }

@@ -107,6 +107,7 @@ impl KernelCache {
         let revoked = inode.revoked;
         shard.revoked = shard.revoked.max(revoked);
         shard.inodes.remove(&ino);
+        shard.widened.remove(&ino);
         names.forget(ino);
     }
 

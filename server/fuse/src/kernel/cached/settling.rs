@@ -52,7 +52,8 @@ impl KernelCache {
             return false;
         };
         inode.processed(thread);
-        inode.is_doubtful(sent) || inode.has_other_pages(sent.version)
+        let lacks_data = inode.is_doubtful(sent) || inode.has_other_pages(sent.version);
+        lacks_data || shard.widened.contains(&ino)
     }
 
     /// Call this before the forced reply to a request that has left a file's data alone. If the
@@ -74,9 +75,8 @@ impl KernelCache {
         let has_older = |inode: &Inode| {
             inode.purging > 0 || inode.pages().is_some_and(|pages| pages < sent.version)
         };
-        shard
-            .get(&ino)
-            .is_some_and(|inode| inode.is_doubtful(sent) || has_older(inode))
+        let lacks_data = |inode: &Inode| inode.is_doubtful(sent) || has_older(inode);
+        shard.get(&ino).is_some_and(lacks_data) || shard.widened.contains(&ino)
     }
 
     /// Hold this guard while one of our threads asks the kernel about an inode. It delays replies
@@ -100,8 +100,8 @@ impl KernelCache {
 
     /// Records what the last probe of a thread has found.
     pub(crate) fn probed(&self, ino: u64, thread: u32, probed: Probed) -> NextStep {
-        let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else {
+        let shard = &mut *self.shard(ino).lock();
+        let Some(inode) = shard.inodes.get_mut(&ino) else {
             return NextStep::Done;
         };
         let Some(replies) = inode.replies_mut() else {
@@ -125,6 +125,9 @@ impl KernelCache {
 
         inode.processed(thread);
         inode.settled |= settles;
+        if settles {
+            shard.widened.remove(&ino);
+        }
         inode.set_confirmed(Some(version));
         if !inode.has_other_pages(version) {
             return NextStep::Done;
@@ -157,7 +160,9 @@ impl KernelCache {
     /// Assumes that the kernel has this version and no pages of others. This is the fallback when
     /// probes are impossible.
     pub(crate) fn assume(&self, ino: u64, version: u64) {
-        if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
+        let mut shard = self.shard(ino).lock();
+        shard.widened.remove(&ino);
+        if let Some(inode) = shard.get_mut(&ino) {
             if let Some(replies) = inode.replies_mut() {
                 replies.give_up();
             }

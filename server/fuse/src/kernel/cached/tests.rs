@@ -392,6 +392,34 @@ fn only_a_probe_ends_doubt() {
     );
 }
 
+#[test]
+fn a_widened_mode_is_cacheable_but_doubtful() {
+    let cache = KernelCache::new(Arc::default());
+    cache.record(cache.begin(), 7, look_up(1, 1), TTL);
+    let earlier = cache.begin();
+    let probe = Answer {
+        how: ReplyKind::Probe,
+        ..answer(9, 1)
+    };
+    cache.record(earlier, 7, probe, Duration::ZERO);
+
+    cache.widen(7);
+    assert_eq!(cache.record(earlier, 7, look_up(2, 1), TTL), Duration::ZERO);
+    assert_eq!(cache.record(cache.begin(), 7, look_up(2, 1), TTL), TTL);
+
+    let is_doubtful = || [cache.doubt(7, 2, data(1)), cache.is_behind(7, data(1))];
+    cache.probed(7, 9, FOUND_ALL);
+    assert_eq!(is_doubtful(), [true; 2], "that probe has seen the old mode");
+    ask(&cache, 1, false);
+    assert_eq!(
+        is_doubtful(),
+        [true; 2],
+        "that probe has seen only the size"
+    );
+    ask(&cache, 1, true);
+    assert_eq!(is_doubtful(), [false; 2]);
+}
+
 #[tokio::test]
 async fn changes_wait_for_a_running_probe() {
     let cache = KernelCache::new(Arc::default());

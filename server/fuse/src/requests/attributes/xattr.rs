@@ -1,22 +1,31 @@
 //! Answers the requests for extended attributes, which include the access control lists (ACLs).
 
 use crate::caller::{Thread, permissions};
-use crate::kernel::cached::Changing;
+use crate::kernel::cached::{Changing, Reach};
 use crate::kernel::snapshot_nodes::SNAPSHOT_DIR;
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
-use crate::requests::translate::errno;
+use crate::requests::translate::{errno, is_file};
 use crate::requests::upcalls::MountUpcalls;
 use fs::ops::xattr::SetMode;
-use fs::{Attributes, FsError, acl, meters};
+use fs::{Attributes, FsError, Ino, acl, meters};
 use fuser::{Errno, INodeNo, ReplyEmpty, ReplyXattr, Request, XattrFlags};
+use nix::libc::{S_IRWXG, S_IRWXO};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::OnceLock;
 
 /// Whether an attribute is an access control list.
 fn is_acl(name: &[u8]) -> bool {
     name == acl::ACCESS || name == acl::DEFAULT
+}
+
+/// Whether a kernel that still has a file's old mode grants nothing that the new one refuses.
+fn only_widens(old: u32, new: u32) -> bool {
+    // Without rights for the group, the kernel ignores the list, which may exclude some others.
+    let bypasses_list = old & S_IRWXG == 0 && old & S_IRWXO != 0;
+    old & !new == 0 && !bypasses_list
 }
 
 /// Answers a request for bytes. The kernel first asks for their length, with a size of 0.
@@ -108,7 +117,9 @@ impl Fuse {
             SETXATTR,
             changes(ino, reply),
             |cx, start, thread, change| {
+                let old_mode = OnceLock::new();
                 let permit = |found: &Attributes| {
+                    old_mode.get_or_init(|| found.mode);
                     permissions::change_acl(&caller, cx.is_checked(checked, found), found)
                 };
                 if name.starts_with(b"security.") {
@@ -122,7 +133,13 @@ impl Fuse {
                     .set_xattr_with(node, &name, &value, mode, &permit)
                     .await;
                 let result = change.finish(result).await;
-                cx.finish_acl_change(ino, changing);
+                match changing {
+                    Some(mut changing) if cx.has_only_widened(node, old_mode.get()).await => {
+                        changing.reach(Reach::default());
+                        cx.cache.widen(ino.0);
+                    }
+                    changing => cx.finish_acl_change(ino, changing),
+                }
                 MountUpcalls::changed(&*cx, node.0);
                 empty(result, reply);
             }
@@ -171,6 +188,16 @@ impl Context {
         }
     }
 
+    /// Whether a file has kept all rights of its earlier mode. That is usual: `cp -a` creates each
+    /// file for its owner alone, and then gives it its mode through a list.
+    async fn has_only_widened(&self, file: Ino, old_mode: Option<&u32>) -> bool {
+        let Some(&old_mode) = old_mode else {
+            return false;
+        };
+        let found = self.fs.attributes(file).await;
+        found.is_ok_and(|now| is_file(&now) && only_widens(old_mode, now.mode))
+    }
+
     /// Ends a change that `begin_acl_change` has begun.
     fn finish_acl_change(&self, ino: INodeNo, changing: Option<Changing<'_>>) {
         if changing.is_some() {
@@ -178,6 +205,21 @@ impl Context {
             if forgotten.pages {
                 self.invalidator.refresh(ino.0, forgotten.revocation);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_right_is_no_widening() {
+        for (old, new) in [(0o600, 0o644), (0o644, 0o664), (0o640, 0o640)] {
+            assert!(only_widens(old, new), "{old:o}");
+        }
+        for (old, new) in [(0o644, 0o660), (0o2750, 0o770), (0o604, 0o644)] {
+            assert!(!only_widens(old, new), "{old:o}");
         }
     }
 }
