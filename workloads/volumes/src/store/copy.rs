@@ -2,7 +2,8 @@
 //! holes and hard links.
 //!
 //! Invariant: success means that each file and each directory has passed `fsync`. So a loss during
-//! the copy fails it.
+//! the copy fails it. These calls follow one flush of everything, and so wait for no disk. `syncfs`
+//! cannot replace them: it reports a loss once to a process, and the driver runs several copies.
 
 use super::{DEPTH_MAX, too_deep};
 use crate::dir::{Dir, is_errno};
@@ -16,11 +17,11 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-/// Each file waits for the disks, so several go at once.
+/// Each file can wait for its source to be read, so several go at once.
 const THREADS: usize = 8;
 const PIECE_BYTES: u64 = 1 << 20;
 /// The kernel's limit for the names of a file's attributes, and for each value.
@@ -41,8 +42,36 @@ struct Walk<'a> {
     linked: HashMap<u64, (PathBuf, u64)>,
 }
 
-pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
-    let top = to.enter("")?;
+/// `flush` should make the node's changes durable. If it does not, each file waits for its own.
+pub(super) fn tree(from: Dir, top: &Dir, flush: impl FnOnce()) -> io::Result<()> {
+    fill(from, top)?;
+    flush();
+    confirm(top, OsStr::new(""), Path::new(""))
+}
+
+/// Syncs all files and directories of the copy. Each reports its own loss, and a directory also
+/// that of a name. The depth has passed its check during the copy.
+fn confirm(above: &Dir, name: &OsStr, path: &Path) -> io::Result<()> {
+    let dir = Dir(above.open(name, OFlags::DIRECTORY | OFlags::NOATIME)?);
+    for name in dir.names()? {
+        let name = name?;
+        let path = path.join(&name);
+        let located = |error| at(&path, &error);
+        let entry = dir.point_to(&name).map_err(located)?;
+        let about = entry.metadata().map_err(located)?;
+        if about.is_dir() {
+            drop(entry);
+            confirm(&dir, &name, &path)?;
+        } else if about.is_file() {
+            let file = dir.open(&name, OFlags::RDONLY);
+            file.and_then(|file| file.sync_all()).map_err(located)?;
+        }
+    }
+    dir.0.sync_all()
+}
+
+fn fill(from: Dir, top: &Dir) -> io::Result<()> {
+    let to = top.enter("")?;
     let failure = Mutex::new(None);
     let (files, queue) = sync_channel::<(Arc<Pair>, OsString)>(THREADS);
     let queue = Mutex::new(queue);
@@ -55,7 +84,8 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
         for _ in 0..THREADS {
             let started = std::thread::Builder::new().spawn_scoped(scope, || {
                 while let Some((pair, name)) = next() {
-                    let copied = file(&pair, &name).map_err(|error| at(&pair, &name, &error));
+                    let located = |error| at(&pair.path.join(&name), &error);
+                    let copied = file(&pair, &name).map_err(located);
                     if let Err(error) = copied.and_then(|()| leave(pair)) {
                         fail(error);
                     }
@@ -70,7 +100,7 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
         }
 
         let mut walk = Walk {
-            top: &top,
+            top,
             files,
             failure: &failure,
             linked: HashMap::new(),
@@ -87,16 +117,13 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
     failure.into_inner().map_or(Ok(()), Err)
 }
 
-fn at(pair: &Pair, name: &OsStr, error: &io::Error) -> io::Error {
+fn at(path: &Path, error: &io::Error) -> io::Error {
     let advice = if is_errno(error, Errno::DQUOT) {
         "; choose a larger size"
     } else {
         ""
     };
-    io::Error::new(
-        error.kind(),
-        format!("{:?}: {error}{advice}", pair.path.join(name)),
-    )
+    io::Error::new(error.kind(), format!("{path:?}: {error}{advice}"))
 }
 
 impl Walk<'_> {
@@ -113,7 +140,7 @@ impl Walk<'_> {
             let name = name?;
             if let Some(below) = self
                 .entry(&pair, &name)
-                .map_err(|error| at(&pair, &name, &error))?
+                .map_err(|error| at(&pair.path.join(&name), &error))?
             {
                 self.directory(below, depth + 1)?;
             }
@@ -215,8 +242,7 @@ fn finish(from: &File, to: &File) -> io::Result<()> {
     }
 
     fs::fchmod(to, Mode::from_raw_mode(about.mode()))?;
-    fs::futimens(to, &times(&about))?;
-    to.sync_all()
+    Ok(fs::futimens(to, &times(&about))?)
 }
 
 /// Copies a symbolic link, a pipe, a socket or a device.

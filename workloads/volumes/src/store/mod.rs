@@ -446,7 +446,8 @@ impl Volumes {
 
         let copy = |from: &Handle, snapshot: &str| {
             let source = self.open(&from.at(snapshot))?.dir;
-            copy::tree(source, data.enter("").context(what)?)
+            // The copy's own syncs report what a failed flush has left undone.
+            copy::tree(source, &data, || drop(self.daemon.flush()))
                 .context(|| format!("cannot copy {from} into the volume {name}"))
         };
         match from.map(|from| (from, from.snapshot())) {

@@ -7,7 +7,7 @@ mod culprits;
 mod guards;
 mod history;
 mod manual;
-mod pairs;
+pub(crate) mod pairs;
 mod problems;
 mod safe_defaults;
 mod support;

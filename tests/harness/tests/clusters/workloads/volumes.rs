@@ -1,8 +1,10 @@
 //! Volumes, through their commands and through Docker's socket. The tests need root and /dev/fuse,
 //! but no Docker. `ci` runs them.
 
+use crate::admin::pairs::steps::run_traced;
 use crate::common::{SOON, pulsar, refused, soon};
 use harness::cluster::{Options, RealCluster, sh};
+use harness::costs::Counts;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;
@@ -181,6 +183,47 @@ fn the_plugin_gives_one_node_the_volume() {
     soon("the drivers end", || {
         !has_driver(&cluster, 1) && !has_driver(&cluster, 2)
     });
+}
+
+/// The daemon crashes when the copy has closed its last file, and has not flushed yet.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_loss_fails_a_clone() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        copies: 1,
+        ..Options::default()
+    });
+    if !Counts::read(&cluster).has_tallies() {
+        return harness::skip("only a build with debug assertions holds its write-behind");
+    }
+    pulsar(&cluster, 1, &words("volume create db"));
+    let data = path(&cluster, 1, "db");
+    sh(&data, "mkdir d; seq 9999 >d/f; chmod 750 .");
+    let top = data.ancestors().nth(2).expect("the directory of volumes");
+    // The top of the copy gets its mode last.
+    let find_copy = "find . -maxdepth 2 -name data -perm 750 ! -path './db/*'";
+
+    let _hold = cluster.hold_write_behind(1);
+    let mut clone = Command::new(cluster.program());
+    clone.arg("--config").arg(cluster.config(1));
+    clone.args(words("volume clone db copy"));
+    let mut has_crashed = false;
+    let finished = run_traced(clone, |_| {
+        if !has_crashed && !sh(top, find_copy).is_empty() {
+            has_crashed = true;
+            cluster.kill(&[1]);
+            cluster.start(&[1]);
+        }
+    });
+
+    let errors = finished.output.errors;
+    assert!(has_crashed && finished.output.code != 0, "{errors}");
+    assert!(errors.contains("cannot copy"), "{errors}");
+    assert!(!top.join("copy").exists());
+
+    pulsar(&cluster, 1, &words("volume clone db copy"));
+    sh(top, "cmp db/data/d/f copy/data/d/f");
 }
 
 #[test]

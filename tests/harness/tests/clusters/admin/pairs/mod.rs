@@ -11,7 +11,7 @@ mod judge;
 mod known;
 mod model;
 mod observe;
-mod steps;
+pub(crate) mod steps;
 mod writers;
 
 use command::{Command, Target};

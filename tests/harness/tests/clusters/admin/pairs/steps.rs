@@ -35,7 +35,7 @@ struct Call {
     number: u64,
 }
 
-pub(super) struct Finished {
+pub(crate) struct Finished {
     pub output: Output,
     pub steps: usize,
 }
@@ -114,7 +114,8 @@ fn text_of(mut file: File) -> String {
     text
 }
 
-fn run_traced(mut command: Command, mut before_step: impl FnMut(usize)) -> Finished {
+/// Runs a command, and calls `before_step` with the number of each step while the command waits.
+pub(crate) fn run_traced(mut command: Command, mut before_step: impl FnMut(usize)) -> Finished {
     let [text, errors] = [(); 2].map(|()| tempfile::tempfile().expect("a temporary file"));
     command.stdin(Stdio::null());
     command.stdout(text.try_clone().expect("a descriptor"));
