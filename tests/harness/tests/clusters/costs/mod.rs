@@ -2,6 +2,7 @@
 
 mod everyday;
 mod idle;
+mod many;
 mod memory;
 mod owners;
 pub(crate) mod requests;
