@@ -78,8 +78,9 @@ pub(super) struct State {
     pub(super) usage: Usage,
     /// The time at which `usage` expires.
     pub(super) usage_until: cluster::Instant,
-    /// Free blocks of each mirror, according to its last reply.
-    pub(super) last_free: VecMap<MirrorId, u64>,
+    /// The used blocks of each mirror at its last reply. They stand in for a late one, as during
+    /// the epoch of a trim. Unlike the free blocks, no trim or refill changes them.
+    pub(super) last_used: VecMap<MirrorId, u64>,
     /// When something was last written, here or to the disks.
     pub(super) moved: cluster::Instant,
     /// The time of the last call of `start_writeback`.
@@ -164,7 +165,7 @@ impl DiskShared {
                 broken: Vec::new(),
                 usage: Usage::default(),
                 usage_until: cluster::Instant(0),
-                last_free: VecMap::new(),
+                last_used: VecMap::new(),
                 moved: node.cluster.now(),
                 writeback_asked_at: cluster::Instant(0),
                 syncs_until: cluster::Instant(0),

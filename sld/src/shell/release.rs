@@ -245,7 +245,7 @@ impl DiskShared {
         let regions = {
             let mut state = self.state.lock();
             state
-                .last_free
+                .last_used
                 .retain(|mirror, _| !config.is_released(*mirror));
 
             let denied: Vec<_> = state

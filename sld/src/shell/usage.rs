@@ -9,7 +9,7 @@ use crate::blocks::allocator::Floor;
 use crate::blocks::search::{Search, SearchResult};
 use crate::calls::{Cause, waiting_for};
 use cluster::config::Purpose;
-use cluster::{Config, MirrorId};
+use cluster::{Config, MirrorId, VecMap};
 use mirror::Space;
 use std::pin::pin;
 use std::sync::Arc;
@@ -173,7 +173,7 @@ impl DiskShared {
         let may_data_spill = self.may_data_spill(&config, pooled + pooled_away);
         let mut state = self.state.lock();
         let state = &mut *state;
-        state.last_free.extend(spaces.iter().copied());
+        let counted = VecMap::from_iter(spaces);
 
         let mut usage = Usage {
             blocks: pooled,
@@ -182,11 +182,11 @@ impl DiskShared {
             ..Usage::default()
         };
         for (mirror, blocks) in mirrors {
-            // The count may be from before a trim.
-            let free = state
-                .last_free
-                .get(&mirror)
-                .map_or(0, |free| blocks.min(*free));
+            if let Some(free) = counted.get(&mirror) {
+                state.last_used.insert(mirror, blocks.saturating_sub(*free));
+            }
+            let used = state.last_used.get(&mirror).copied().unwrap_or(blocks);
+            let free = blocks.saturating_sub(used);
             if config.purpose_of(mirror) == Purpose::Structures && !may_data_spill {
                 // Programs take the free space for a promise to their data.
                 usage.blocks += blocks - free;
@@ -194,7 +194,7 @@ impl DiskShared {
             }
 
             usage.blocks += blocks;
-            let is_heard = spaces.is_empty() || spaces.iter().any(|(heard, _)| *heard == mirror);
+            let is_heard = counted.is_empty() || counted.contains_key(&mirror);
             let sum = if is_heard {
                 &mut usage.free
             } else {
