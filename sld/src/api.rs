@@ -842,6 +842,9 @@ pub trait Disk: StoredBlocks + LossReports + Any {
 
     /// Allocates the longest possible run of file data in a region, even if another node leases
     /// that. Returns `None` if it has no hole of these lengths.
+    ///
+    /// # Errors
+    /// `OutOfReach` if the region's lease or its bitmap is late. The request for it stays.
     fn alloc_within(
         &self,
         _region: Extent,

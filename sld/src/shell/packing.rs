@@ -6,20 +6,13 @@
 
 use super::disk::DiskShared;
 use super::fetch::disk_error;
-use super::lease::{Asking, PATIENCE};
+use super::lease::Asking;
 use crate::api::{DiskError, Extent, Use};
 use crate::blocks::allocator::{RegionId, holes_of};
 use crate::blocks::search::{Goal, Search, SearchResult};
 use mirror::{REGION_BLOCKS, Space};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{sleep, timeout};
-
-/// The longest wait for a region. The caller holds a file's token meanwhile.
-const LEASE_TIME_MAX: Duration = PATIENCE.saturating_mul(5);
-/// The pause before the node asks again for a region that is late.
-const PAUSE: Duration = Duration::from_millis(50);
 
 fn id_of(region: Extent) -> RegionId {
     (region.start.mirror, region.start.index / REGION_BLOCKS)
@@ -60,21 +53,17 @@ impl DiskShared {
             offers: vec![(id.1, REGION_BLOCKS)],
         };
         let spaces = [(id.0, offer)];
-        let lease = async {
-            loop {
-                // An idle node keeps its regions for ever, so the request must take them away.
-                let mut search = Search::new(Goal::Wish);
-                let lease = self
-                    .lease_among(&spaces, Use::Data, None, Asking::Rudely, &mut search)
-                    .await?;
-                let blocks = take();
-                let is_late = matches!(lease.found, SearchResult::Late(_) | SearchResult::Unsure);
-                if blocks.is_some() || !is_late {
-                    return Ok(blocks);
-                }
-                sleep(PAUSE).await;
-            }
-        };
-        timeout(LEASE_TIME_MAX, lease).await.unwrap_or(Ok(None))
+        // An idle node keeps its regions for ever, so the request must take them away.
+        let mut search = Search::new(Goal::Wish);
+        let lease = self
+            .lease_among(&spaces, Use::Data, None, Asking::Rudely, &mut search)
+            .await?;
+
+        let blocks = take();
+        let is_late = matches!(lease.found, SearchResult::Late(_) | SearchResult::Unsure);
+        if blocks.is_none() && (is_late || !self.node.serving()) {
+            return Err(DiskError::OutOfReach);
+        }
+        Ok(blocks)
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::world::{REGION, World, create, inode, one, write};
 use cluster::config::{Absentees, Applied, Command, PoolCommand, RegionSet};
-use cluster::{BlockNo, BoxFuture, FsId, NodeId};
-use sld::{Disk, FlushTarget, RegionPromise, Use};
+use cluster::{BlockNo, BoxFuture, FsId, MirrorId, NodeId};
+use sld::{Disk, DiskError, Extent, FlushTarget, RegionPromise, Use};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -108,4 +108,47 @@ async fn leases_end_with_their_regions() {
     let next = world.disk(1).try_alloc(Use::Data, Some(leased), 1);
     assert!(next.is_none_or(|blocks| region_of(blocks.start) != region));
     world.check();
+}
+
+/// The epoch of a trim delays the replies of the mirrors.
+#[tokio::test(start_paused = true)]
+async fn a_late_mirror_keeps_its_used_space() {
+    let world = pooled().await;
+    let disk = world.disk(1);
+    let block = create(&disk, 1).await;
+    disk.flush(&[FlushTarget::All]).await.unwrap();
+    let used = async || {
+        let usage = disk.usage().await.unwrap();
+        usage.blocks - usage.free - usage.free_away
+    };
+    assert_eq!(used().await, 1);
+
+    let nobody = Absentees::default();
+    let all = disk.vacancy(&nobody).await.unwrap().regions;
+    let mut own = &all - &region_of(block);
+    own.retain(|mirror, _| mirror == block.mirror);
+    assert!(!trim(&world, &own, &nobody).await.is_empty());
+
+    world.store.silence(Some(block.mirror));
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(used().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_region_is_not_full() {
+    let world = pooled().await;
+    let disk = world.disk(1);
+    let start = BlockNo::new(MirrorId(2), REGION);
+    let region = Extent { start, len: REGION };
+
+    world.store.hang_regions(true);
+    for _ in 0..2 {
+        let late = disk.alloc_within(region, 1..=8).await;
+        assert!(matches!(late, Err(DiskError::OutOfReach)), "{late:?}");
+    }
+
+    world.store.hang_regions(false);
+    sleep(Duration::from_secs(1)).await;
+    let blocks = disk.alloc_within(region, 1..=8).await.unwrap();
+    assert_eq!(blocks, Some(Extent { start, len: 8 }));
 }

@@ -84,7 +84,7 @@ impl Targets {
     ///
     /// # Errors
     /// `Again` after it has passed a target. `NoSpace` if none has a hole that is long enough.
-    /// Those of the disk.
+    /// Those of the disk, such as `OutOfReach` for a target whose lease is late.
     pub(super) async fn allocate(
         &self,
         tx: &mut Transaction<'_>,
