@@ -98,6 +98,8 @@ struct State {
     lost_tags: BTreeSet<BlockNo>,
     /// Versions that only another copy has.
     newer: Image,
+    /// Outdated contents that reads of data return until their object is distrusted.
+    cached: BTreeMap<(ObjectId, BlockNo), Block>,
     recorded: Option<Vec<Operation>>,
     timeline: Timeline,
     upcalls: Option<Arc<dyn Upcalls>>,
@@ -432,6 +434,11 @@ impl MemoryDisk {
         }
     }
 
+    /// Simulates a cache that has read a block of data before a scrub brought a newer one back.
+    pub fn cache_outdated(&self, object: ObjectId, block: BlockNo, old: Block) {
+        self.shared.state.lock().cached.insert((object, block), old);
+    }
+
     fn lock_of(&self, object: ObjectId) -> Arc<RwLock<()>> {
         let mut locks = self.shared.locks.lock();
         if locks.len() > IDLE_LOCKS_MAX && !locks.contains_key(&object) {
@@ -650,10 +657,15 @@ impl Disk for MemoryDisk {
 
     fn read_many<'a>(
         &'a self,
-        _object: ObjectId,
+        object: ObjectId,
         blocks: &'a [BlockNo],
     ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
-        Box::pin(async move { blocks.iter().map(|block| self.block(*block)).collect() })
+        let read = move |block: &BlockNo| {
+            let key = (object, *block);
+            let cached = self.shared.state.lock().cached.get(&key).cloned();
+            cached.map_or_else(|| self.block(*block), Ok)
+        };
+        Box::pin(async move { blocks.iter().map(read).collect() })
     }
 
     fn alloc(
@@ -939,7 +951,10 @@ impl Disk for MemoryDisk {
         Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
     }
 
-    fn distrust(&self, _object: ObjectId) {}
+    fn distrust(&self, object: ObjectId) {
+        let cached = &mut self.shared.state.lock().cached;
+        cached.retain(|(owner, _), _| *owner != object);
+    }
 
     fn let_go(&self, _object: ObjectId) {}
 }

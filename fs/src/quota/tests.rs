@@ -8,6 +8,7 @@ use crate::snapshot::tests::Scene;
 use crate::testing::crash::Graph;
 use crate::testing::fixture::CutOff;
 use crate::testing::workload::{Workload, seeds};
+use crate::upkeep::compact::tests::{into_last_mirror, move_blocks};
 use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
 use cluster::config::{
     Access, Life, LimitKind, Origin, SnapshotPoint, Tenancy, TenancyStanding, Term, Title,
@@ -37,7 +38,11 @@ struct Nodes {
 impl Nodes {
     /// Switches the quotas on.
     async fn new(count: u32, blocks: u32) -> Nodes {
-        let first = fresh(&[blocks]).await;
+        Nodes::on_mirrors(count, &[blocks]).await
+    }
+
+    async fn on_mirrors(count: u32, mirrors: &[u32]) -> Nodes {
+        let first = fresh(mirrors).await;
         let nodes = Nodes {
             all: Arc::default(),
             recalls: Arc::default(),
@@ -938,6 +943,45 @@ async fn an_exceeded_quota_allows_punches() {
         assert_eq!(punched.await, Ok(()), "hole {hole}");
     }
     nodes.require_exact("punched").await;
+}
+
+/// The target has only single free blocks, so the file's runs no longer fit into its inode.
+#[tokio::test]
+async fn a_compaction_passes_a_full_quota() {
+    let nodes = Nodes::on_mirrors(2, &[1024, 1024]).await;
+    let [fs, compacting] = [0, 1].map(|node| nodes.get(node));
+    let (mut compaction, target) = into_last_mirror(&fs);
+    let mut taken = Vec::new();
+    while let Some(block) = fs.disk().alloc_within(target, 1..=1).await.unwrap() {
+        taken.push(block);
+    }
+
+    let image = file(&fs, 1, fs.root(), "image").await.unwrap();
+    let block = BLOCK_SIZE as u64;
+    let write = async |run: u64| {
+        let bytes = Payload::new(0, &[7; 3 * BLOCK_SIZE]);
+        let written = fs.write(image, At::Offset(4 * run * block), bytes, false);
+        written.await.map(drop)
+    };
+    for run in 0..100 {
+        write(run).await.unwrap();
+    }
+    let before = fs.inode(image).await.unwrap().blocks;
+    nodes.limit(Who::User(1), Some(before + 1), None).await;
+    assert_eq!(append(&fs, image, 1).await, Err(FsError::OverQuota));
+
+    for hole in taken.iter().step_by(2) {
+        fs.disk().unalloc(*hole);
+    }
+    move_blocks(&compacting, &mut compaction, image, 0..400).await;
+    assert_eq!(compaction.achieved().copied, 300);
+    assert!(fs.inode(image).await.unwrap().blocks > before);
+    nodes.require_exact("compacted").await;
+
+    assert_eq!(write(50).await, Ok(()));
+    fs.truncate(image, 200 * block).await.unwrap();
+    assert_eq!(append(&fs, image, 1).await, Ok(()));
+    nodes.require_exact("shortened").await;
 }
 
 /// A name has two entries during such a rename, which can split a leaf of the directory.

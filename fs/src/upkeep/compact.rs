@@ -233,4 +233,4 @@ impl Compaction {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

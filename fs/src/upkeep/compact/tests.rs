@@ -13,6 +13,7 @@ use crate::{NewNode, OpenFlags};
 use cluster::prng::Prng;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{Content, WriteClass};
+use std::ops::Range;
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
 const REGION: u32 = 256;
@@ -94,6 +95,38 @@ async fn doomed_block(fs: &FileSystem, compaction: &Compaction) -> (Ino, Run) {
         }
     }
     panic!("the first source has no written block");
+}
+
+/// A compaction without sources, whose only target is the last mirror.
+pub(crate) fn into_last_mirror(fs: &FileSystem) -> (Compaction, Extent) {
+    let (mirror, len) = *fs.disk().mirrors().last().unwrap();
+    let start = BlockNo::new(mirror, 0);
+    let target = Extent { start, len };
+    (Compaction::new(Vec::new(), vec![target]), target)
+}
+
+async fn runs_of(fs: &FileSystem, ino: Ino, blocks: Range<u64>) -> Vec<Run> {
+    let inode = fs.inode(ino).await.unwrap();
+    let runs = extent::map(Source::disk(fs.disk()), &inode, blocks.start, blocks.end);
+    runs.await.unwrap()
+}
+
+/// Lets a compaction move some blocks of a file, as if they were all that a source has.
+pub(crate) async fn move_blocks(
+    fs: &FileSystem,
+    compaction: &mut Compaction,
+    owner: Ino,
+    blocks: Range<u64>,
+) {
+    for run in runs_of(fs, owner, blocks).await {
+        let counter = 0;
+        compaction.pieces.push_back(Piece {
+            owner,
+            run,
+            counter,
+        });
+    }
+    while compaction.step(fs).await.unwrap() {}
 }
 
 #[tokio::test]
@@ -212,6 +245,29 @@ async fn an_outdated_copy_is_never_moved() {
     finish(fs, compaction).await;
     assert!(!used_regions(fs).contains(&run.start.mirror));
     listing.require_in(fs, "after the compaction").await;
+}
+
+/// The copies of a large file are compared only for its first region.
+#[tokio::test]
+async fn an_outdated_cache_is_never_moved() {
+    let scene = Scene::new(&[REGION; 3]).await;
+    let fs = &scene.fs;
+    let ino = create(fs, "large").await;
+    let first = u64::from(RUN_MAX);
+    write(fs, ino, first, &[2; 2 * BLOCK_SIZE]).await;
+    let (mut compaction, _) = into_last_mirror(fs);
+    move_blocks(fs, &mut compaction, ino, first..first + 1).await;
+    assert!(compaction.confirmed.contains(&ino));
+
+    let second = first + 1..first + 2;
+    let block = runs_of(fs, ino, second.clone()).await[0].start;
+    let old = vec![1; BLOCK_SIZE].into();
+    fs.memory().cache_outdated(ino.object(), block, old);
+    move_blocks(fs, &mut compaction, ino, second.clone()).await;
+
+    assert_eq!(compaction.achieved().copied, 2);
+    let moved = fs.read(ino, second.start * BLOCK, u32::MAX).await.unwrap();
+    assert!(moved.contiguous() == vec![2; BLOCK_SIZE]);
 }
 
 #[tokio::test]
