@@ -1,8 +1,8 @@
 //! Extended attributes: small ones in the inode's tail, the others in a chain of blocks (`format`
 //! has the layout).
 //!
-//! A change writes a new chain and never modifies the old one in place. So the write of the inode
-//! is the only commit point.
+//! A change writes a new chain, so the write of the inode is its only commit point. Only a removal
+//! that finds no space for that changes the old chain (`splice`).
 //!
 //! In both places the attributes are a stream of records: `u8` name length, `u32` value length,
 //! name, value. Each block of the chain holds a part of the stream: `u32` length of the part, `u32`
@@ -11,6 +11,8 @@
 //! POSIX ACLs are attributes as well. Setting an access list also sets the mode (`acl`).
 //!
 //! Excludes: permission to set attributes (the kernel checks it).
+
+mod splice;
 
 use super::time::next_timestamp;
 use crate::acl::Acl;
@@ -78,7 +80,9 @@ fn check_name(name: &[u8]) -> Result<()> {
     }
 }
 
-fn parse(mut stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
+/// The names and the values in a stream, in its order.
+fn records(mut stream: Bytes, at: BlockNo) -> Result<Vec<(Vec<u8>, Bytes)>> {
+    let mut records = Vec::new();
     let bad = || FsError::corrupt(at, "damaged extended attributes");
     while !stream.is_empty() {
         if stream.len() < RECORD_HEAD {
@@ -92,13 +96,18 @@ fn parse(mut stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
         }
 
         let name = stream.slice(RECORD_HEAD..RECORD_HEAD + name_len).to_vec();
-        into.insert(
-            name,
-            stream.slice(RECORD_HEAD + name_len..RECORD_HEAD + name_len + value_len),
-        );
+        let value = stream.slice(RECORD_HEAD + name_len..RECORD_HEAD + name_len + value_len);
+        records.push((name, value));
         stream = stream.slice(RECORD_HEAD + name_len + value_len..);
     }
 
+    Ok(records)
+}
+
+fn parse(stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
+    for (name, value) in records(stream, at)? {
+        into.insert(name, value);
+    }
     Ok(())
 }
 
@@ -109,14 +118,23 @@ fn encode(name: &[u8], value: &[u8], into: &mut Vec<u8>) {
     into.extend_from_slice(value);
 }
 
-/// The blocks of an inode's chain, and the stream that they hold.
-pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<BlockNo>, Bytes)> {
-    let mut blocks = Vec::new();
-    let mut stream = Vec::new();
+/// A block of a chain, with its part of the stream.
+struct Link {
+    block: BlockNo,
+    part: Bytes,
+}
+
+fn stream_of(links: &[Link]) -> Bytes {
+    let parts = Vec::from_iter(links.iter().map(|link| &link.part[..]));
+    Bytes::from(parts.concat())
+}
+
+async fn chain(source: Source<'_>, inode: &Inode) -> Result<Vec<Link>> {
+    let mut links = Vec::new();
     let mut next = inode.attribute_block;
     while next != 0 {
         let block = BlockNo::unpack(next);
-        if blocks.len() == ATTRIBUTE_BLOCKS_MAX {
+        if links.len() == ATTRIBUTE_BLOCKS_MAX {
             return Err(FsError::corrupt(
                 block,
                 "the chain of extended attributes has no end",
@@ -136,12 +154,12 @@ pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<Bloc
             ));
         }
 
-        stream.extend_from_slice(&bytes[STREAM_AT..STREAM_AT + len]);
-        blocks.push(block);
+        let part = bytes.slice(STREAM_AT..STREAM_AT + len);
+        links.push(Link { block, part });
         next = get_u64(&bytes, ATTRIBUTES_NEXT_AT);
     }
 
-    Ok((blocks, Bytes::from(stream)))
+    Ok(links)
 }
 
 pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Attributes> {
@@ -153,9 +171,8 @@ pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Attributes>
     )?;
 
     if inode.attribute_block != 0 {
-        let (_, stream) = chain(source, inode).await?;
         parse(
-            stream,
+            stream_of(&chain(source, inode).await?),
             BlockNo::unpack(inode.attribute_block),
             &mut attributes,
         )?;
@@ -210,34 +227,40 @@ fn place(attributes: &Attributes, free_space: usize) -> (Vec<u8>, Vec<u8>) {
     (inline, stream)
 }
 
-/// Writes a new chain, from its end to its beginning. Returns its first block, and the edges for
-/// the write of the inode.
+/// Writes one block of a chain.
+fn write_link(
+    tx: &mut Transaction<'_>,
+    inode: &Inode,
+    block: BlockNo,
+    part: &[u8],
+    next: u64,
+    after: &[After],
+) -> WriteId {
+    let mut bytes = vec![0; BLOCK_SIZE];
+    put_header(&mut bytes, magic::ATTRIBUTES, Kind::Attribute, block);
+    put_u64(&mut bytes, 16, inode.ino.0);
+    put_u64(&mut bytes, 24, inode.generation);
+    put_u64(&mut bytes, ATTRIBUTES_NEXT_AT, next);
+    put_u32(&mut bytes, ATTRIBUTES_AT, part.len() as u32);
+    bytes[STREAM_AT..STREAM_AT + part.len()].copy_from_slice(part);
+
+    let tag = inode.tag(Kind::Attribute, 0);
+    tx.write(inode.object(), block, Bytes::from(bytes), tag, after)
+}
+
+/// Writes new blocks that lead to `next`, from the last to the first. Returns the first one, and
+/// the edges for the write that points to it.
 async fn write_chain(
     tx: &mut Transaction<'_>,
     inode: &mut Inode,
     stream: &[u8],
+    mut next: u64,
 ) -> Result<(u64, Vec<After>)> {
-    let mut next = 0;
     let mut after = Vec::new();
     for part in stream.chunks(STREAM_LEN).rev() {
         let block = tx.alloc(Some(inode.ino.block()), 1).await?.start;
         inode.blocks += 1;
-        let mut bytes = vec![0; BLOCK_SIZE];
-        put_header(&mut bytes, magic::ATTRIBUTES, Kind::Attribute, block);
-        put_u64(&mut bytes, 16, inode.ino.0);
-        put_u64(&mut bytes, 24, inode.generation);
-        put_u64(&mut bytes, ATTRIBUTES_NEXT_AT, next);
-        put_u32(&mut bytes, ATTRIBUTES_AT, part.len() as u32);
-        bytes[STREAM_AT..STREAM_AT + part.len()].copy_from_slice(part);
-
-        let tag = inode.tag(Kind::Attribute, 0);
-        after.push(After::Write(tx.write(
-            inode.object(),
-            block,
-            Bytes::from(bytes),
-            tag,
-            &[],
-        )));
+        after.push(After::Write(write_link(tx, inode, block, part, next, &[])));
         next = block.pack();
     }
 
@@ -384,18 +407,37 @@ impl FileSystem {
     ) -> Result<()> {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
-        let mut tx = self.transaction();
-        let mut attributes = all(tx.source(), &inode).await?;
+        let mut attributes = all(Source::disk(self.disk()), &inode).await?;
         let old_len = total_len(&attributes);
+        let old_mode = inode.mode;
         change(&mut inode, &mut attributes)?;
-        if total_len(&attributes) < old_len {
-            // The attributes that stay need new blocks before the old ones are free.
-            tx.set_duty(Duty::Removal);
+        inode.ctime = next_timestamp(self.now(), inode.ctime);
+
+        let is_removal = total_len(&attributes) < old_len;
+        let begin = || {
+            let mut tx = self.transaction();
+            if is_removal {
+                // The attributes that stay need new blocks before the old ones are free.
+                tx.set_duty(Duty::Removal);
+            }
+            tx
+        };
+        let rewrite = async {
+            let mut tx = begin();
+            let mut inode = inode.clone();
+            let changed = store_attributes(&mut tx, &mut inode, &attributes).await?;
+            changed.write(&mut tx, &inode);
+            tx.record(|| Change::attrib(&inode));
+            tx.commit().await
+        };
+        match rewrite.await {
+            Err(FsError::NoSpace) if is_removal => {}
+            result => return result,
         }
 
-        let changed = store_attributes(&mut tx, &mut inode, &attributes).await?;
-        inode.ctime = next_timestamp(self.now(), inode.ctime);
-        changed.write(&mut tx, &inode);
+        let mut tx = begin();
+        let has_new_mode = inode.mode != old_mode;
+        splice::write_spliced(&mut tx, &mut inode, &attributes, has_new_mode).await?;
         tx.record(|| Change::attrib(&inode));
         tx.commit().await
     }
@@ -453,13 +495,17 @@ async fn store_attributes(
         return Err(FsError::NoSpace);
     }
 
-    let (old_blocks, old_stream) = chain(tx.source(), inode).await?;
+    let links = chain(tx.source(), inode).await?;
+    let old_blocks = Vec::from_iter(links.iter().map(|link| link.block));
     inode.attributes_inline = Bytes::from(inline);
-    if stream == old_stream {
-        return Ok(Changed::default());
+    if stream == stream_of(&links) {
+        // The inode may get a name that a splice has just removed from the chain.
+        let after = old_blocks.into_iter().map(After::Block).collect();
+        let free = Vec::new();
+        return Ok(Changed { after, free });
     }
 
-    let (first, after) = write_chain(tx, inode, &stream).await?;
+    let (first, after) = write_chain(tx, inode, &stream, 0).await?;
     inode.attribute_block = first;
     inode.blocks = inode.blocks.saturating_sub(old_blocks.len() as u64);
     Ok(Changed {

@@ -4,6 +4,7 @@ use super::ROOT;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::xattr::SetMode;
 use crate::snapshot::tests::Scene;
+use crate::testing::crash::Graph;
 use crate::{FsError, Ino, RenameFlags, Result};
 
 const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
@@ -167,6 +168,116 @@ async fn attributes_can_go_or_shrink() {
         fill(&scene, filler).await;
         assert_eq!(set(b"user.b", 4500).await, Ok(()));
         require_intact(&mut scene).await;
+    }
+}
+
+/// Attributes that need far more blocks than the reserve has, in the order of their chain. The
+/// first one fits into the inode.
+const LARGE: [(&[u8], usize); 6] = [
+    (b"user.a", 1000),
+    (b"user.b", 3000),
+    (b"user.c", 3100),
+    (b"user.d", 60_000),
+    (b"user.e", 61_000),
+    (b"user.f", 62_000),
+];
+
+fn value_of(len: usize) -> Vec<u8> {
+    Vec::from_iter((0..len).map(|at| (at % 251 + len) as u8))
+}
+
+async fn file_with_large_attributes(scene: &Scene) -> Ino {
+    let file = scene.file("file", 0).await;
+    for (name, len) in LARGE {
+        let value = value_of(len);
+        let set = scene.fs.set_xattr(file, name, &value, SetMode::Any);
+        set.await.unwrap();
+    }
+    file
+}
+
+/// The length of each of these attributes, or 0. Their contents must be intact.
+async fn large_lengths(scene: &Scene, file: Ino) -> [usize; 6] {
+    let mut lengths = [0; 6];
+    for (len, (name, _)) in lengths.iter_mut().zip(LARGE) {
+        match scene.fs.get_xattr(file, name).await {
+            Ok(value) => {
+                assert!(value == value_of(value.len()));
+                *len = value.len();
+            }
+            Err(error) => assert_eq!(error, FsError::NoData),
+        }
+    }
+    lengths
+}
+
+#[tokio::test]
+async fn large_attributes_need_no_larger_reserve() {
+    for has_snapshot in [false, true] {
+        let mut scene = Scene::new(&[BLOCKS / 2, BLOCKS / 2]).await;
+        let file = file_with_large_attributes(&scene).await;
+        let filler = make_full(&mut scene, has_snapshot).await;
+
+        let mut expected = LARGE.map(|(_, len)| len);
+        for (at, len) in [(2, 0), (4, 500), (0, 0), (5, 0), (4, 0), (1, 0), (3, 0)] {
+            let fs = &scene.fs;
+            let old = fs.inode(file).await.unwrap();
+            let name = LARGE[at].0;
+            let changed = match len {
+                0 => fs.remove_xattr(file, name).await,
+                _ => fs.set_xattr(file, name, &value_of(len), SetMode::Any).await,
+            };
+            assert_eq!(changed, Ok(()), "attribute {at}, snapshot: {has_snapshot}");
+
+            expected[at] = len;
+            assert_eq!(large_lengths(&scene, file).await, expected);
+            // A comparison of two snapshots sees only these fields.
+            let new = fs.inode(file).await.unwrap();
+            let has_new_head = new.attribute_block != old.attribute_block;
+            assert!(has_new_head || new.attributes_inline != old.attributes_inline);
+            scene.verify("spliced").await;
+            scene.require_tidy("spliced").await;
+            fill(&scene, filler).await;
+        }
+        require_intact(&mut scene).await;
+    }
+}
+
+/// The second removal begins in a block that the first one has written.
+#[tokio::test]
+async fn crashes_tear_no_spliced_attributes() {
+    for has_snapshot in [false, true] {
+        let mut scene = Scene::new(&[BLOCKS / 2]).await;
+        let file = file_with_large_attributes(&scene).await;
+        let spare = scene.file("spare", 0).await;
+        let fs = scene.fs.clone();
+        if has_snapshot {
+            scene.take_snapshot().await;
+        }
+        let reserved = fs.allocate(spare, Allocate::Reserve, 0, 6 * BLOCK, false);
+        reserved.await.unwrap();
+        make_full(&mut scene, false).await;
+        // Blocks that a recorded operation frees stay out of use.
+        fs.truncate(spare, 0).await.unwrap();
+
+        let before = scene.record();
+        let mut states = vec![large_lengths(&scene, file).await];
+        for name in [b"user.c", b"user.d"] {
+            fs.remove_xattr(file, name).await.unwrap();
+            states.push(large_lengths(&scene, file).await);
+        }
+
+        let graph = Graph::new(&fs.memory().recorded());
+        for version in 0..graph.versions.len() {
+            let context = format!("version {version}, snapshot: {has_snapshot}");
+            let crashed = scene.crashed(&before, &graph, &graph.closure([version]));
+            let found = large_lengths(&crashed, file).await;
+            assert!(states.contains(&found), "{context}: {found:?}");
+            crashed.verify(&context).await;
+            let issues = crashed.fs.report().await.issues;
+            let is_harmless = issues.iter().all(|issue| issue.is_leftover());
+            assert!(is_harmless, "{context}: {issues:?}");
+        }
     }
 }
 
