@@ -331,6 +331,10 @@ pub struct Label {
     /// The newest mirror that may have blocks here. A configuration that does not know it is
     /// outdated.
     pub newest: MirrorId,
+    /// Whether an outdated copy may still have blocks of the former users of its places.
+    pub may_have_foreign_blocks: bool,
+    /// Whether the configuration has become too large for this disk, which keeps an old one.
+    pub is_outgrown: bool,
     /// What has changed where, according to the records before the tail.
     pub summary: Stored,
     /// The last scrub. Only a disk with `FEATURE_SUMMARY` stores it.
@@ -393,6 +397,8 @@ pub(crate) fn get_version(bytes: &[u8], at: [usize; 2]) -> Version {
     )
 }
 
+const LABEL_FOREIGN_AT: usize = 152;
+const LABEL_OUTGROWN_AT: usize = 153;
 pub(crate) const LABEL_FEATURES_AT: usize = 176;
 const LABEL_ZONES_AT: usize = 1024;
 /// With `FEATURE_SUMMARY`, the scrub and the seal take the place of the zones.
@@ -466,6 +472,8 @@ impl Label {
             put(&mut b, 48 + 8 * i, &word.to_le_bytes());
         }
 
+        b[LABEL_FOREIGN_AT] = self.may_have_foreign_blocks.into();
+        b[LABEL_OUTGROWN_AT] = self.is_outgrown.into();
         put(&mut b, 160, &self.tail_chain);
         put(&mut b, LABEL_FEATURES_AT, &self.features.to_le_bytes());
         put(&mut b, 184, &self.epoch.0.to_le_bytes());
@@ -572,6 +580,8 @@ impl Label {
             copies: get_u64(b, 192),
             cleared: get_u64(b, 200),
             newest: MirrorId(get_u32(b, 208)),
+            may_have_foreign_blocks: b[LABEL_FOREIGN_AT] != 0,
+            is_outgrown: b[LABEL_OUTGROWN_AT] != 0,
             summary,
             scrub,
             timeline: Timeline::decode(&b[LABEL_TIMELINE_AT..LABEL_ZONES_AT])
@@ -640,6 +650,8 @@ pub fn format_disk(
             copies: 0,
             cleared: 0,
             newest: MirrorId(0),
+            may_have_foreign_blocks: false,
+            is_outgrown: false,
             timeline: Timeline::default(),
             heard: Positions::default(),
             log_note: LogNote::default(),
@@ -928,6 +940,8 @@ mod tests {
             copies: 7,
             cleared: 3,
             newest: MirrorId(5),
+            may_have_foreign_blocks: false,
+            is_outgrown: false,
             timeline: Timeline::default(),
             heard: Positions::default(),
             log_note: LogNote::default(),

@@ -15,12 +15,12 @@
 //! Excludes: when a node writes it (`config_sync`), and everything else on the disk (`format`).
 
 use crate::BlockDevice;
-use crate::format::{LOG_START, OpenError, read_label};
+use crate::format::{LOG_START, Label, OpenError, read_label};
 use bytes::Bytes;
 use cluster::config::stored::Config2;
 use cluster::config::{Config, Level};
 use cluster::node::StorePosition;
-use cluster::{BLOCK_SIZE, BoxFuture};
+use cluster::{BLOCK_SIZE, BoxFuture, Epoch};
 use std::io;
 
 /// The first bytes of a copy.
@@ -40,15 +40,18 @@ pub struct ConfigCopy {
     pub config: Config,
     /// How far the node's store had got when the disk took the configuration.
     pub store: Option<StorePosition>,
+    /// If a later configuration was too large for the disk: the last epoch in which the disk has
+    /// served. Its copies may lie in other places than this configuration says.
+    pub outgrown_in: Option<Epoch>,
 }
 
 /// The number of blocks that a disk has for one copy.
+fn free_space_of(label: Option<&Label>) -> u64 {
+    (label.map_or(LOG_START, |label| label.geometry.log_start) - FIRST) / 2
+}
+
 async fn free_space(device: &dyn BlockDevice) -> u64 {
-    (read_label(device)
-        .await
-        .map_or(LOG_START, |label| label.geometry.log_start)
-        - FIRST)
-        / 2
+    free_space_of(read_label(device).await.ok().as_ref())
 }
 
 /// Encodes a copy. Returns `None` if it needs more than `free_space` blocks.
@@ -111,6 +114,7 @@ pub fn decode(bytes: &[u8]) -> Option<ConfigCopy> {
         number: u64::from_le_bytes(header.get(16..24)?.try_into().ok()?),
         config,
         store,
+        outgrown_in: None,
     })
 }
 
@@ -143,11 +147,18 @@ type ReadCopy = io::Result<Option<ConfigCopy>>;
 /// Reads both copies.
 pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [ReadCopy; 2]> {
     Box::pin(async move {
-        let free_space = free_space(device).await;
-        [
+        let label = read_label(device).await.ok();
+        let free_space = free_space_of(label.as_ref());
+        let mut copies = [
             read_copy(device, FIRST, free_space).await,
             read_copy(device, FIRST + free_space, free_space).await,
-        ]
+        ];
+
+        let outgrown = label.filter(|label| label.is_outgrown);
+        for copy in copies.iter_mut().flatten().flatten() {
+            copy.outgrown_in = outgrown.as_ref().map(|label| label.epoch);
+        }
+        copies
     })
 }
 
@@ -239,6 +250,7 @@ impl Carried {
         self.free_space * BLOCK_SIZE as u64
     }
 
+    /// Writes both copies. The old configuration stays if this one is too large.
     pub(crate) async fn replace(
         &mut self,
         device: &dyn BlockDevice,
@@ -248,8 +260,8 @@ impl Carried {
         for number in [self.number + 1, self.number + 2] {
             let Some(bytes) = encode(config, store, number, self.free_space) else {
                 tracing::warn!(
-                    "the configuration is too large to store on the disks as well; offline checks \
-                     will need the state directory"
+                    "the configuration is too large for a disk, so 'pulsar salvage' and 'pulsar \
+                     recover' need a larger disk beside it"
                 );
                 return Ok(());
             };

@@ -806,6 +806,25 @@ impl Disk {
         .await
     }
 
+    /// Records whether copies may have foreign blocks. Returns false if the disk has failed.
+    pub(crate) async fn note_foreign_blocks(self: &Arc<Self>, may_have: bool) -> bool {
+        self.with(|core| core.label().may_have_foreign_blocks == may_have)
+            || self
+                .relabel(move |core| {
+                    core.label_with(|label| label.may_have_foreign_blocks = may_have)
+                })
+                .await
+    }
+
+    /// Records whether the configuration is too large for the disk. Returns false if the disk has
+    /// failed.
+    pub(crate) async fn note_outgrown(self: &Arc<Self>, is_outgrown: bool) -> bool {
+        self.with(|core| core.label().is_outgrown == is_outgrown)
+            || self
+                .relabel(move |core| core.label_with(|label| label.is_outgrown = is_outgrown))
+                .await
+    }
+
     /// Records a mirror before its first write. Returns false if the disk has failed.
     pub(crate) async fn note_mirror(self: &Arc<Self>, mirror: MirrorId) -> bool {
         self.with(|core| core.label().newest >= mirror)

@@ -295,6 +295,8 @@ fn empty() -> DiskCore {
         timeline: crate::format::Timeline::default(),
         heard: crate::format::Positions::default(),
         log_note: crate::format::LogNote::default(),
+        may_have_foreign_blocks: false,
+        is_outgrown: false,
         summary: crate::format::Stored::Table(crate::format::Seal::empty(&geometry)),
         scrub: crate::ScrubRecord::default(),
     };

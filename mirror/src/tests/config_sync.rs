@@ -187,6 +187,33 @@ async fn hung_disks_end_the_wait() {
     within(60, world.nodes[&1].1.until_config_is_on_disks()).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn outgrown_disks_say_so() {
+    let world = World::new(8, 3, 2).await;
+    let outgrown_in = async || {
+        world.in_sync().await;
+        let image = world.disks[&1].fork();
+        image.crash_keeping(|_, _| false);
+        config_copy::read(&image)
+            .await
+            .unwrap()
+            .unwrap()
+            .outgrown_in
+    };
+    assert_eq!(outgrown_in().await, None);
+
+    let rename = |name: String| world.group.change(|config| config.name = name);
+    rename("x".repeat(1 << 20));
+    assert_eq!(outgrown_in().await, Some(world.group.config().epoch));
+    let disk = world.nodes[&1].1.disk(DiskId(1));
+    assert!(!crate::shell::disk::config_sync::on_disk(&disk).await);
+
+    rename("short".into());
+    assert_eq!(outgrown_in().await, None);
+    sleep(Duration::from_secs(1)).await;
+    world.all_carry_it().await;
+}
+
 /// A daemon starts with the configuration of its last Raft snapshot.
 #[tokio::test(start_paused = true)]
 async fn a_replay_keeps_the_later_copy() {

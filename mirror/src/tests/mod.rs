@@ -21,6 +21,7 @@ mod disk;
 mod enlarged;
 mod faults;
 mod flow;
+mod foreign;
 mod formatting;
 mod fronts;
 mod governor;

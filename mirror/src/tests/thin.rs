@@ -13,7 +13,11 @@ const GOES: u32 = REGION_BLOCKS + 5;
 const ABSENT: DiskId = DiskId(2);
 
 async fn pooled() -> World {
-    let world = World::with_size(1, 3, 2, 2 * REGION_BLOCKS).await;
+    pooled_with(2).await
+}
+
+pub(super) async fn pooled_with(regions: u32) -> World {
+    let world = World::with_size(1, 3, 2, regions * REGION_BLOCKS).await;
     let fs = FsId(1);
     world.apply(Command::FsFormatted { fs });
     world.apply(Command::Pool(PoolCommand::SetLimit(fs, None)));
@@ -21,40 +25,48 @@ async fn pooled() -> World {
 }
 
 impl World {
-    fn apply(&self, command: Command) {
+    pub(super) fn apply(&self, command: Command) {
         assert_eq!(self.group.apply(&command), Applied::Ok);
     }
 
-    async fn apply_and_rest(&self, command: Command) {
+    pub(super) async fn apply_and_rest(&self, command: Command) {
         self.apply(command);
         sleep(Duration::from_secs(30)).await;
     }
 
-    async fn store(&self, node: u32, write: BlockWrite) {
+    pub(super) async fn store(&self, node: u32, write: BlockWrite) {
         let written = self.at(node).submit(M, group(vec![write]));
         within(60, written).await.unwrap();
     }
 
-    fn trim(&self) {
+    /// Gives all regions back but the first.
+    pub(super) fn trim(&self) {
         let revision = self.group.config().revision();
-        let regions = RegionSet::of_ranges([(M, 1..2)]);
+        let end = self.group.config().mirrors[&M].blocks / REGION_BLOCKS;
+        let regions = RegionSet::of_ranges([(M, 1..end)]);
         self.apply(Command::Pool(PoolCommand::Trim { revision, regions }));
         assert!(self.group.config().mirrors[&M].is_thin());
     }
 
-    async fn until_cleared(&self) {
+    pub(super) async fn until_cleared(&self) {
         let is_clear = |config: cluster::Config| config.disks.values().all(|d| d.waste.is_empty());
         until(|| is_clear(self.group.config())).await;
     }
 
     /// Backs the region in its former places.
     async fn refill(&self) {
+        self.refill_second_place(1).await;
+    }
+
+    /// Backs a region in the places that follow those of the first.
+    pub(super) async fn refill_second_place(&self, region: u32) {
         self.until_cleared().await;
         let config = self.group.config();
         let additions = config.mirrors[&M].members.iter().map(|copy| {
             let first = copy.map.addr(0).unwrap() / u64::from(REGION_BLOCKS) + 1;
             let place = first..first + 1;
-            (copy.disk, Runs::laying(&(1..2).into(), [place]).unwrap())
+            let runs = Runs::laying(&(region..region + 1).into(), [place]);
+            (copy.disk, runs.unwrap())
         });
         let refill = PlanStep::Refill(M, additions.collect());
         self.apply(Command::Pool(PoolCommand::Steps(

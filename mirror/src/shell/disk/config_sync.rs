@@ -6,6 +6,8 @@
 //! Invariants:
 //! - A disk takes part in an epoch, gets blocks of a new mirror, or clears an area only after it
 //!   carries that change.
+//! - A disk that is too small for a configuration keeps its old one, and its label says so before
+//!   any wait ends.
 //! - No wait outlasts a disk that has failed, does not respond or lacks space.
 //! - A node that replays its log never replaces a later configuration on its disks.
 //! - A disk keeps the proof of a time that the cluster has forgotten, until a recovery notes it.
@@ -114,9 +116,10 @@ pub(crate) fn follow(
                 last = wanted;
             }
 
+            let is_outgrown = disk.with(|core| core.label().is_outgrown);
             disk.rounds.served.send_replace(Served {
                 callers,
-                is_carried: carried.is_some(),
+                is_carried: carried.is_some() && !is_outgrown,
             });
             let changed = async {
                 tokio::time::sleep(PAUSE).await;
@@ -155,7 +158,7 @@ pub(crate) async fn report_space(id: DiskId, disk: Arc<Disk>, cluster: Arc<dyn C
 /// Only a member knows that its configuration is current.
 async fn store(
     id: DiskId,
-    disk: &Disk,
+    disk: &Arc<Disk>,
     carried: Option<Carried>,
     View { config, member, .. }: &View,
     position: Option<StorePosition>,
@@ -177,6 +180,14 @@ async fn store(
     };
     if is_needed {
         carried.replace(device, config, position).await?;
+    }
+
+    // If the label cannot be written, the disk reports its failure to the cluster.
+    let has_it = carried.config.as_ref() == Some(&**config);
+    if is_needed && !has_it {
+        disk.note_outgrown(true).await;
+    } else if has_it && *member {
+        disk.note_outgrown(false).await;
     }
 
     Ok(carried)

@@ -5,8 +5,10 @@
 //! copy that serves as it is would show their tags to the repair, and report them as lost.
 //!
 //! Invariants:
-//! - Only a region that the disk's own configuration does not have in that place is in doubt. So an
-//!   ordinary start reads nothing.
+//! - A region comes into doubt only if the disk's own configuration does not have it in that place.
+//!   So an ordinary start reads nothing.
+//! - The label remembers that doubts are left, but not their regions. After a restart, all regions
+//!   of the outdated copies are in doubt. That too reads nothing unless one of them takes over.
 //! - A block is cleared only if it has been read, and lacks the checksum of its mirror and index.
 //! - The blocks of one epoch in one region mostly have one user, so a few intact ones acquit them.
 //!
@@ -49,7 +51,14 @@ pub(crate) async fn clear_foreign_blocks(client: &Client, view: &View, has_old_m
             None => find_doubts(config, id, &disk).await,
         };
         if let Some(postponed) = clear_disk(client, view, id, doubts).await {
+            let are_left = postponed.values().any(|regions| !regions.is_empty());
             *disk.doubts.lock() = Some(postponed);
+            // If this fails, the disk reports its failure to the cluster.
+            tokio::select! {
+                biased;
+                _ = disk.note_foreign_blocks(are_left) => {}
+                () = disk.lacks_space_for_long() => std::future::pending().await,
+            }
         }
     }
 }
@@ -96,6 +105,7 @@ fn has_had_resync(config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
 async fn find_doubts(config: &Config, id: DiskId, disk: &Disk) -> Doubts {
     let cleared = disk.with(|core| core.label().cleared);
     let lacks_clearings = cleared < config.cleared_on(id);
+    let had_doubts = disk.with(|core| core.label().may_have_foreign_blocks);
 
     // A daemon that has died since the rollback may have stored a later configuration.
     let carried = config_sync::at_start(disk).await;
@@ -106,6 +116,11 @@ async fn find_doubts(config: &Config, id: DiskId, disk: &Disk) -> Doubts {
         let Some(copy) = info.members.iter().find(|copy| copy.disk == id) else {
             continue;
         };
+        let backed = copy.map.backed(info.blocks);
+        if had_doubts && !has_had_resync(config, *mirror, id) {
+            doubts.insert(*mirror, backed);
+            continue;
+        }
         // Other maps in a forgotten time make all mirrors suspect.
         if !lacks_clearings && !config.safeguards.suspect.contains_key(mirror) {
             continue;
@@ -117,7 +132,6 @@ async fn find_doubts(config: &Config, id: DiskId, disk: &Disk) -> Doubts {
             let first = region * REGION_BLOCKS;
             then.is_none_or(|then| then.map.addr(first) != copy.map.addr(first))
         };
-        let backed = copy.map.backed(info.blocks);
         let new = backed.numbers().filter(is_new_place);
         doubts.insert(*mirror, new.map(|region| region..region + 1).collect());
     }
