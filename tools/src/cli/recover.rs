@@ -15,6 +15,7 @@ use daemon::disks::labels;
 use daemon::mounts::keep::loss_notes::Note;
 use daemon::settings::Settings;
 use failure::{Context, Outcome, bail};
+use mirror::config_copy::ConfigCopy;
 use reports::losses::Cause;
 use reports::size::human;
 use reports::status::node_name;
@@ -116,17 +117,25 @@ fn missing(config: &Config, me: NodeId) -> Vec<String> {
     none.chain(old).collect()
 }
 
-/// The newest configuration that this node's disks carry.
-fn kept(settings: &Settings) -> Outcome<Option<Config>> {
+/// The configurations that this node's disks carry.
+fn carried(settings: &Settings) -> Outcome<Vec<ConfigCopy>> {
     small_runtime()?.block_on(async {
-        let mut newest: Option<Config> = None;
+        let mut all = Vec::new();
         for disk in &settings.disks {
-            for (_, found) in labels::carried(&disk.path).await {
-                newest = newest.into_iter().chain([found]).max_by_key(Config::rank);
-            }
+            let found = labels::carried(&disk.path).await;
+            all.extend(found.into_iter().map(|(_, copy)| copy));
         }
-        Ok(newest)
+        Ok(all)
     })
+}
+
+/// Whether a disk that is too small for the configuration may have served under a later one than
+/// `config`. That one stems from the disks if the node `has_forgotten`.
+fn may_have_outdated_maps(config: &Config, has_forgotten: bool, carried: &[ConfigCopy]) -> bool {
+    let mut epochs = carried.iter().filter_map(|copy| copy.outgrown_in);
+    let is_reliable =
+        |copy: &ConfigCopy| copy.outgrown_in.is_none() && copy.config.rank() >= config.rank();
+    epochs.any(|epoch| epoch > config.epoch || has_forgotten && !carried.iter().any(is_reliable))
 }
 
 fn names(config: &Config, nodes: &[NodeId]) -> String {
@@ -280,7 +289,10 @@ pub(super) fn run(place: &DaemonChoice, args: &RecoverArgs) -> Outcome<u8> {
     }
     clones::check(&settings.state_dir)?;
 
-    let node = Survivor::find(&settings.state_dir, kept(&settings)?)
+    let carried = carried(&settings)?;
+    let kept = carried.iter().map(|copy| &copy.config);
+    let kept = kept.max_by_key(|config| config.rank()).cloned();
+    let node = Survivor::find(&settings.state_dir, kept)
         .context(|| "cannot use this node's state".into())?;
     if args.rejoin {
         return rejoin(node, &settings, args);
@@ -309,6 +321,14 @@ pub(super) fn run(place: &DaemonChoice, args: &RecoverArgs) -> Outcome<u8> {
     };
 
     require_need(&node, &alive, &reports)?;
+    // The node would take the newer copies for leftovers in its free space, and zero them.
+    if may_have_outdated_maps(&config, node.has_forgotten, &carried) {
+        bail!(
+            "the configuration has become too large for this node's disks, so this state may not \
+             show where their data lies; run 'pulsar recover' on a node with a larger disk or a \
+             current raft.redb, or copy the files out with 'pulsar salvage'"
+        );
+    }
 
     // A node that has reported knows nothing later, and follows this one with its copies.
     let all_follow = config
@@ -372,5 +392,28 @@ mod tests {
             told,
             ["  file system data: 1.0 GiB has no copy on this node"]
         );
+    }
+
+    #[test]
+    fn outgrown_disks_need_a_current_state() {
+        let config = reports::testing::three();
+        let copy = |outgrown_in| ConfigCopy {
+            number: 1,
+            config: config.clone(),
+            store: None,
+            outgrown_in,
+        };
+        let [large, small] = [None, Some(config.epoch)].map(copy);
+        let later = copy(Some(cluster::Epoch(config.epoch.0 + 1)));
+
+        assert!(!may_have_outdated_maps(
+            &config,
+            true,
+            &[large, small.clone()]
+        ));
+        let small = [small];
+        assert!(may_have_outdated_maps(&config, true, &small));
+        assert!(!may_have_outdated_maps(&config, false, &small));
+        assert!(may_have_outdated_maps(&config, false, &[later]));
     }
 }

@@ -15,6 +15,8 @@ mod outdated;
 mod repair;
 pub mod salvage;
 mod solo;
+#[cfg(test)]
+mod tests;
 
 use crate::setup::small_runtime;
 use bytes::Bytes;
@@ -47,6 +49,8 @@ struct Disks {
     unusable: Vec<String>,
     /// Why the cluster may have had a later configuration.
     config_doubt: Option<String>,
+    /// Whether it has had a later one that was too large for these disks.
+    is_outgrown: bool,
 }
 
 /// A file system on these disks.

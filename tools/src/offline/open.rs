@@ -22,11 +22,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
+/// The doubt about disks that could not store the last configuration.
+const OUTGROWN: &str = "the configuration has become too large for these disks, so newer files may \
+                        look damaged or be missing; if you can, also name a larger disk";
+
 /// A configuration that a disk carries.
 struct Carried {
     config: Config,
     /// Whether the disk's other copy is intact. If not, that one may have been newer.
     is_certain: bool,
+    /// Whether a later one was too large for the disk.
+    is_outgrown: bool,
 }
 
 impl Carried {
@@ -37,6 +43,7 @@ impl Carried {
             self.config.rank(),
             self.config.next.fs,
             self.config.next.mirror,
+            !self.is_outgrown,
             self.is_certain,
         )
     }
@@ -138,6 +145,7 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
         let is_certain = copies.iter().all(Result::is_ok);
         let own = copies.into_iter().flatten().flatten();
         let own = own.max_by_key(|copy| copy.number);
+        let is_outgrown = own.as_ref().is_some_and(|copy| copy.outgrown_in.is_some());
         let own = own.map(|copy| copy.config);
         if let Some(config) = own.clone() {
             if config.level > Level::OWN {
@@ -160,7 +168,11 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
             }
             newest = newest
                 .into_iter()
-                .chain([Carried { config, is_certain }])
+                .chain([Carried {
+                    config,
+                    is_certain,
+                    is_outgrown,
+                }])
                 .max_by_key(Carried::rank);
         }
 
@@ -183,7 +195,11 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
 
 /// Gives each disk its place in the configuration.
 fn assemble(
-    Carried { config, is_certain }: Carried,
+    Carried {
+        config,
+        is_certain,
+        is_outgrown,
+    }: Carried,
     mut opened: Vec<Opened>,
     ssd_paths: BTreeMap<PathBuf, PathBuf>,
     unusable: Vec<String>,
@@ -200,6 +216,7 @@ fn assemble(
         .max()
         .filter(|epoch| *epoch > config.epoch)
     {
+        _ if is_outgrown => Some(OUTGROWN.into()),
         Some(epoch) => Some(format!(
             "a disk was used in epoch {}, but no disk has the configuration of that epoch",
             epoch.0
@@ -253,6 +270,7 @@ fn assemble(
         ssd_paths,
         unusable,
         config_doubt,
+        is_outgrown,
     }
 }
 

@@ -151,6 +151,10 @@ fn sld_options(stopped: &Config) -> sld::Options {
 impl WritableDisks {
     /// Opens the disks. After an error, the file system is unchanged.
     pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<WritableDisks> {
+        if disks.is_outgrown {
+            bail!("the configuration has become too large for these disks, which keep an old one");
+        }
+
         let config = &disks.config;
         let mut epochs = VecMap::new();
         for (disk, reader) in &disks.readers {

@@ -93,6 +93,13 @@ impl OnDisks {
         }
     }
 
+    /// Notes that a later configuration was too large for a disk that has been added.
+    pub fn note_outgrown(&mut self, uuid: [u8; 16]) {
+        if let Some(copy) = self.copies.get_mut(&uuid) {
+            copy.hash = None;
+        }
+    }
+
     /// Whether the disks prove that a store with this configuration has forgotten a vote or an
     /// entry. They may also be ahead because the node has followed in memory. Their note then shows
     /// that the store has not gone back since.
@@ -308,6 +315,15 @@ mod tests {
                 Verdict::Refound(NodeId(1))
             );
         }
+    }
+
+    #[test]
+    fn outgrown_disks_continue_no_cluster() {
+        let mut disks = OnDisks::default();
+        disks.add([2; 16], Epoch(5), MirrorId(1), Some(config()), None);
+        disks.note_outgrown([2; 16]);
+        let outgrown = Report::new(7, None, &disks);
+        waits(&[outgrown, empty()], Obstacle::DisksDiffer, "n1");
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub async fn is_ahead(path: &Path, config: &Config) -> bool {
             .disks
             .iter()
             .find(|(_, disk)| Some(disk.uuid) == uuid);
-        if known.is_some_and(|(id, _)| config.forgotten_time(*id, &on_disk).is_some()) {
+        if known.is_some_and(|(id, _)| config.forgotten_time(*id, &on_disk.config).is_some()) {
             return true;
         }
     }
@@ -34,7 +34,8 @@ pub(crate) async fn has_served(path: &Path, label: &Identity) -> bool {
     }
 
     for (uuid, on_disk) in carried(path).await {
-        if on_disk.disks.values().any(|disk| Some(disk.uuid) == uuid) {
+        let mut disks = on_disk.config.disks.values();
+        if disks.any(|disk| Some(disk.uuid) == uuid) {
             return true;
         }
     }

@@ -4,8 +4,8 @@
 //! The record is in the state directory, in `disks.json`. The settings belong to the administrator,
 //! and other programs may write them.
 
-use cluster::config::Config;
 use failure::{Context, Outcome};
+use mirror::config_copy::ConfigCopy;
 use mirror::format::halves::{BackLabel, FrontId, Half};
 use mirror::format::{DISK_BLOCKS_MIN, OpenError, read_label};
 use mirror::{BlockDevice, FileDevice, Ssd, config_copy};
@@ -179,7 +179,7 @@ pub async fn identify(device: &dyn BlockDevice) -> Result<Identity, OpenError> {
 
 /// The configurations that a device carries, each with the identity of its disk if that is known.
 /// An SSD carries those of its disks.
-pub async fn carried(path: &Path) -> Vec<(Option<[u8; 16]>, Config)> {
+pub async fn carried(path: &Path) -> Vec<(Option<[u8; 16]>, ConfigCopy)> {
     let mut carried = Vec::new();
     let Ok(device) = open_soon(path, FileDevice::open_read_only).await else {
         return carried;
@@ -195,13 +195,13 @@ pub async fn carried(path: &Path) -> Vec<(Option<[u8; 16]>, Config)> {
                 if let Ok(front) = ssd.open_front(id, disk).await
                     && let Ok(Some(copy)) = config_copy::read(&front).await
                 {
-                    carried.push((Some(disk), copy.config));
+                    carried.push((Some(disk), copy));
                 }
             }
         }
         None => {
             if let Ok(Some(copy)) = config_copy::read(&device).await {
-                carried.push((uuid, copy.config));
+                carried.push((uuid, copy));
             }
         }
     }

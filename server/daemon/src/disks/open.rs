@@ -196,6 +196,7 @@ pub(crate) async fn open_all(
         match replay.await.unwrap_or_else(|e| Err(e.into())) {
             Ok((device, carried)) => {
                 let store = carried.as_ref().and_then(|copy| copy.store);
+                let outgrown_in = carried.as_ref().and_then(|copy| copy.outgrown_in);
                 opened.on_disks.add(
                     device.uuid,
                     device.disk.epoch(),
@@ -203,6 +204,9 @@ pub(crate) async fn open_all(
                     carried.map(|copy| copy.config),
                     store,
                 );
+                if outgrown_in.is_some() {
+                    opened.on_disks.note_outgrown(device.uuid);
+                }
                 if let Some(position) = device.disk.position() {
                     opened.on_disks.note_position(device.uuid, position);
                 }
