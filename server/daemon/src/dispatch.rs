@@ -232,8 +232,10 @@ impl Commands {
             Request::DiskAdopt { path } => say(self.adopt_in_full(path, answers).await),
             Request::Fronts(order) => say(self.order_fronts_in_full(order, answers).await),
 
-            Request::Mkfs(order) => say(self.mkfs(order, None).await),
-            Request::MkfsWithSpread(order, key) => say(self.mkfs(order, Some(key)).await),
+            Request::Mkfs(order) => say(Box::pin(self.mkfs(order, None, answers)).await),
+            Request::MkfsWithSpread(order, key) => {
+                say(Box::pin(self.mkfs(order, Some(key), answers)).await)
+            }
             Request::FsDelete { fs, dry_run } => say(node
                 .space
                 .fs_delete(&fs, how(dry_run, false), answers)
@@ -464,7 +466,12 @@ impl Commands {
         )))
     }
 
-    async fn mkfs(&self, order: MkfsOrder, spread: Option<String>) -> Outcome<String> {
+    async fn mkfs(
+        &self,
+        order: MkfsOrder,
+        spread: Option<String>,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let MkfsOrder {
             name,
             copies,
@@ -479,6 +486,10 @@ impl Commands {
             (false, false) => Space::Pooled(size_bytes),
         };
         let node = self.node.clone();
+        // This may take long, so it ends with its client.
+        node.space
+            .find_space_for_fs(&name, copies, space, spread.clone(), choice, answers)
+            .await?;
         in_full(async move { node.space.mkfs(&name, copies, space, spread, choice).await }).await
     }
 

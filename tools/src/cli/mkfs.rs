@@ -6,7 +6,7 @@ use clap::Args;
 use cluster::config::{Choice, Class};
 use daemon::control::{MkfsOrder, Request};
 use failure::{EXIT_USAGE, Failure, Outcome};
-use reports::answer::FsSetting;
+use reports::answer::{Answer, FsSetting};
 use reports::size::Size;
 use std::time::Duration;
 
@@ -93,7 +93,13 @@ pub(super) fn run(place: &DaemonChoice, args: &MkfsArgs) -> Outcome<u8> {
         Some(key) => Request::MkfsWithSpread(order, key.clone()),
         None => Request::Mkfs(order),
     };
-    say_done(place.client()?.call(request, Duration::from_secs(60))?)
+    say_done(
+        place.call_with_bar(request, Duration::from_secs(60), |bar, answer| {
+            if let Answer::Progress { text, done, total } = answer {
+                bar.show(&text, done, total);
+            }
+        })?,
+    )
 }
 
 /// Parses `rack=a`. `rack=` has no value, and removes the label.

@@ -125,7 +125,7 @@ impl Config {
     }
 
     /// Looks ahead to the time when the nodes have cleared all that they are clearing now.
-    pub(crate) fn assume_cleared(&mut self) {
+    pub fn assume_cleared(&mut self) {
         let absent = self.absentees().disks;
         for (id, disk) in self.disks.iter_mut().filter(|(id, _)| !absent.contains(id)) {
             disk.waste

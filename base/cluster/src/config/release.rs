@@ -93,7 +93,8 @@ impl Config {
     }
 
     /// Whether any node is zeroing the area of a former copy.
-    pub(crate) fn is_zeroing(&self) -> bool {
+    #[must_use]
+    pub fn is_zeroing(&self) -> bool {
         self.disks.keys().any(|disk| self.is_clearing(*disk))
     }
 

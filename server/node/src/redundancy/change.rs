@@ -8,7 +8,7 @@ use crate::damage::loss_now;
 use crate::redundancy::RedundancyTopic;
 use cluster::config::{Absentees, Command, Config};
 use cluster::planner::{self, Preview};
-use cluster::{MirrorId, VecSet};
+use cluster::{MirrorId, VecSet, View};
 use failure::{Failure, Outcome};
 use reports::answer::Answer;
 use reports::consequences::{consequences, lingering_stand_ins, reverted};
@@ -87,8 +87,9 @@ impl RedundancyTopic {
         let command = keeping_sole_copies(&before, command);
         departures::protect_copies(&before, &self.base.cluster.findings(), &command)?;
         let mut preview = planner::preview(&before, &command);
+        let fits = |config: &Config| planner::preview(config, &command).is_ok();
         if preview.is_err()
-            && let Some(trimmed) = self.trim_for(&command, how, answers).await
+            && let Some(trimmed) = self.trim_for(fits, how.dry_run, answers).await
         {
             before = trimmed;
             preview = planner::preview(&before, &command);
@@ -135,8 +136,8 @@ impl RedundancyTopic {
     /// the configuration after that, which a dry run only imagines.
     async fn trim_for(
         &self,
-        command: &Command,
-        how: How,
+        fits: impl Fn(&Config) -> bool,
+        dry_run: bool,
         answers: &Answers,
     ) -> Option<Arc<Config>> {
         let config = self.base.config();
@@ -155,14 +156,55 @@ impl RedundancyTopic {
                 imagined = imagined.as_if_trimmed(vacancy.mirrors, &vacancy.regions);
             }
         }
-        planner::preview(&imagined, command).ok()?;
+        if !fits(&imagined) {
+            return None;
+        }
 
-        if how.dry_run {
+        if dry_run {
             return Some(Arc::new(imagined));
         }
         let claim = self.base.space_claims.claim(Claimant::Command);
         with_progress(answers, || "taking empty space back".into(), claim).await;
         Some(self.base.config())
+    }
+
+    /// Finds the space for a command that takes its regions at once, if the pool lacks it. It trims
+    /// if that helps, and waits for the zeroing. A command that `takes_all` waits for all of that.
+    /// Returns the configuration to plan with, which a dry run only imagines.
+    pub(crate) async fn find_space(
+        &self,
+        fits: impl Fn(&Config) -> bool,
+        takes_all: bool,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Arc<Config> {
+        let zeroed = |config: &Config| {
+            let mut zeroed = config.clone();
+            zeroed.assume_cleared();
+            zeroed
+        };
+        let will_fit = |config: &Config| fits(&zeroed(config));
+
+        let mut config = self.base.config();
+        if fits(&config) {
+            return config;
+        }
+        if !will_fit(&config) {
+            match self.trim_for(&will_fit, dry_run, answers).await {
+                Some(trimmed) => config = trimmed,
+                None => return self.base.config(),
+            }
+        }
+        if dry_run {
+            return Arc::new(zeroed(&config));
+        }
+
+        let mut views = self.base.cluster.view();
+        let is_over =
+            |view: &Arc<View>| !view.config.is_zeroing() || !takes_all && fits(&view.config);
+        let zeroing = async { views.wait_for(is_over).await.is_ok() };
+        with_progress(answers, || "zeroing the free space".into(), zeroing).await;
+        self.base.config()
     }
 
     /// Proposes the command that `plan` makes, and plans again if another change has come first.

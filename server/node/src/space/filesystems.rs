@@ -121,7 +121,7 @@ impl SpaceTopic {
                 let set = PoolCommand::ShareMappings(fs, are_shared);
                 (set, describe_mappings(are_shared))
             }
-            FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
+            FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run, answers).await,
             FsSetting::Events(is_on) => {
                 return self.mounts.set_events(fs, name, is_on, dry_run).await;
             }
@@ -208,7 +208,13 @@ impl SpaceTopic {
 
     /// Sets the space that a file system keeps even while it is empty. If the file system is
     /// smaller than that, it grows first. Returns a message for the administrator.
-    async fn reserve(self: &Arc<Self>, fs: FsId, bytes: u64, dry_run: bool) -> Outcome<String> {
+    async fn reserve(
+        self: &Arc<Self>,
+        fs: FsId,
+        bytes: u64,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let command = Command::Pool(PoolCommand::SetReserve(
             fs,
             bytes.div_ceil(BLOCK_SIZE as u64),
@@ -233,9 +239,17 @@ impl SpaceTopic {
         };
 
         if !is_met(&after) {
-            let growth = plan(&after)?;
-            after.apply(&growth);
-            self.require_space_for(&name, &self.base.config(), &after)
+            let grown = |config: &Config| {
+                let mut grown = config.clone();
+                grown.apply(&command);
+                let growth = plan(&grown)?;
+                grown.apply(&growth);
+                Outcome::Ok(grown)
+            };
+            let fits = |config: &Config| grown(config).is_ok();
+            let before = self.redundancy.find_space(fits, false, dry_run, answers);
+            let before = Box::pin(before).await;
+            self.require_space_for(&name, &before, &grown(&before)?)
                 .await?;
         }
 
@@ -326,11 +340,18 @@ impl SpaceTopic {
             )
         };
         let owned_name = name.to_owned();
-        let mut after = Config::clone(&before);
         let plan = move |config: &Config| {
             planner::enlargement(config, fs, blocks)
                 .map_err(|why| Failure::new(refusal(&owned_name, why)))
         };
+        let fits = |config: &Config| plan(config).is_ok();
+        let takes_all = size.is_none();
+        let before = self
+            .redundancy
+            .find_space(fits, takes_all, dry_run, answers);
+        let before = Box::pin(before).await;
+
+        let mut after = Config::clone(&before);
         if let Applied::Refused(why) = after.apply(&plan(&before)?) {
             return Err(Failure::new(refusal(name, why)));
         }

@@ -1,5 +1,6 @@
 //! Creates a file system.
 
+use crate::base::Answers;
 use crate::space::SpaceTopic;
 use cluster::config::{Choice, Command, Sizing};
 use cluster::planner::{self, NewFs};
@@ -19,48 +20,79 @@ pub enum Space {
     WithSpare,
 }
 
+/// Gives a new file system its size, and plans its first mirrors.
+fn plan_creation(config: &Config, new: &NewFs, space: Space) -> Outcome<Command> {
+    let blocks = |bytes: Option<u64>| bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64));
+    let mut new = new.clone();
+    new.sizing = match space {
+        Space::Pooled(limit) => Sizing::Pooled(blocks(limit)),
+        Space::Reserved(size) => Sizing::Reserved(blocks(size)),
+        Space::WithSpare => {
+            // The planner's own reasons for a refusal come before the lack of a spare.
+            planner::creation(config, &new).map_err(Failure::new)?;
+            let Some(size) = config.size_with_spare(&new) else {
+                let copies = new.copies;
+                let nodes = u32::from(copies) + 1;
+                bail!(
+                    "--spare with {copies} copies needs disks with free space on {nodes} running \
+                     nodes, so that one of them can be lost"
+                );
+            };
+            Sizing::Reserved(Some(size))
+        }
+    };
+    planner::creation(config, &new).map_err(Failure::new)
+}
+
 impl SpaceTopic {
-    /// Adds a file system to the configuration, without formatting it. `spread` is the label in
-    /// which the nodes of its copies must differ, and `choice` names its classes of disks.
-    async fn create(
+    /// Describes a new file system, except for its size. `spread` is the label in which the nodes
+    /// of its copies must differ, and `choice` names its classes of disks.
+    async fn new_fs(
         &self,
         name: &str,
         copies: u8,
-        space: Space,
         spread: Option<String>,
         choice: Choice,
-    ) -> Outcome<FsId> {
-        let blocks = |bytes: Option<u64>| bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64));
+    ) -> Outcome<NewFs> {
         self.base.until_member().await?;
         if choice != Choice::default() {
             self.redundancy.require_classes().await?;
         }
 
-        let mut new = NewFs {
+        Ok(NewFs {
             name: name.into(),
             uuid: self.base.host.random(),
             copies,
             sizing: Sizing::Reserved(None),
             spread,
             choice,
-        };
-        new.sizing = match space {
-            Space::Pooled(limit) => Sizing::Pooled(blocks(limit)),
-            Space::Reserved(size) => Sizing::Reserved(blocks(size)),
-            Space::WithSpare => {
-                // The planner's own reasons for a refusal come before the lack of a spare.
-                planner::creation(&self.base.config(), &new).map_err(Failure::new)?;
-                let Some(size) = self.base.config().size_with_spare(&new) else {
-                    let nodes = u32::from(copies) + 1;
-                    bail!(
-                        "--spare with {copies} copies needs disks with free space on {nodes} \
-                         running nodes, so that one of them can be lost"
-                    );
-                };
-                Sizing::Reserved(Some(size))
-            }
-        };
+        })
+    }
 
+    /// Takes the empty space of other file systems back, if [`SpaceTopic::mkfs`] needs it. That
+    /// call gives the reason if it still cannot succeed.
+    pub async fn find_space_for_fs(
+        &self,
+        name: &str,
+        copies: u8,
+        space: Space,
+        spread: Option<String>,
+        choice: Choice,
+        answers: &Answers,
+    ) -> Outcome<()> {
+        let new = self.new_fs(name, copies, spread, choice).await?;
+        if self.base.config().fs_named(name).is_none() {
+            let fits = |config: &Config| plan_creation(config, &new, space).is_ok();
+            let takes_all = matches!(space, Space::Reserved(None) | Space::WithSpare);
+            let finding = self.redundancy.find_space(fits, takes_all, false, answers);
+            Box::pin(finding).await;
+        }
+        Ok(())
+    }
+
+    /// Adds a file system to the configuration, without formatting it.
+    async fn create(&self, new: NewFs, space: Space) -> Outcome<FsId> {
+        let name = &new.name;
         let created_id = |config: &Config| {
             config
                 .filesystems
@@ -70,7 +102,7 @@ impl SpaceTopic {
         };
         self.redundancy
             .carry_out(
-                |config| planner::creation(config, &new).map_err(Failure::new),
+                |config| plan_creation(config, &new, space),
                 |config| created_id(config).is_some(),
             )
             .await?;
@@ -99,7 +131,10 @@ impl SpaceTopic {
             .map(|(id, _)| id);
         let id = match interrupted {
             Some(id) => id,
-            None => self.create(name, copies, space, spread, choice).await?,
+            None => {
+                let new = self.new_fs(name, copies, spread, choice).await?;
+                self.create(new, space).await?
+            }
         };
         let config = self.base.config();
         let Some(info) = config.filesystems.get(&id) else {

@@ -159,6 +159,20 @@ fn removed_files_make_space_for_others() {
     // A writer needs no command, and no pause.
     pulsar(&cluster, 1, &["fs", "set", "dev", "limit=none"]);
     sh(cluster.dir(), "rm other/big; fallocate -l 900M n1/big");
+
+    // Nor does a file system that takes its space at once.
+    sh(&first, "rm big");
+    pulsar(
+        &cluster,
+        2,
+        &["mkfs", "kept", "--reserve", "--size", "640M"],
+    );
+    sh(&first, "fallocate -l 320M big; sync big; rm big");
+    let grow = ["fs", "grow", "kept", "--by", "384M", "--dry-run"];
+    assert!(pulsar(&cluster, 3, &grow).contains("would grow"));
+    assert!(pulsar(&cluster, 3, &grow[..5]).contains("to 1.0 GiB"));
+    let too_much = ["mkfs", "more", "--reserve", "--size", "1G"];
+    refused(&cluster, 1, &too_much, "too little free space");
     pulsar(&cluster, 3, &["fsck", "dev"]);
     assert_eq!(
         sh(cluster.dir(), "umount other; cat n3/kept").trim(),
