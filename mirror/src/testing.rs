@@ -36,6 +36,11 @@ pub struct DiskOptions {
     pub write_us: Range<u64>,
     /// Duration of a flush, in microseconds.
     pub flush_us: Range<u64>,
+    /// The rate that all reads and writes share, before their own durations. 0: any rate.
+    pub bytes_per_s: u64,
+    /// The percentage of writes that take effect only at their end. Until then no flush covers
+    /// them, and a crash loses them although it may keep later ones.
+    pub late_percent: u64,
     /// Whether calls wait for the model of a [`rotating`] disk, in place of these durations.
     pub is_rotating: bool,
     /// Decides which writes and flushes happen at all. Each is one event.
@@ -48,8 +53,35 @@ impl Default for DiskOptions {
             read_us: 20..150,
             write_us: 20..150,
             flush_us: 100..1_000,
+            bytes_per_s: 0,
+            late_percent: 0,
             is_rotating: false,
             power_switch: PowerSwitch::default(),
+        }
+    }
+}
+
+impl DiskOptions {
+    /// The same disk as flash behind a network, whose writes overtake each other.
+    #[must_use]
+    pub fn erratic(self) -> DiskOptions {
+        DiskOptions {
+            write_us: 200..6_000,
+            flush_us: 100..3_000,
+            late_percent: 50,
+            ..self
+        }
+    }
+
+    /// The disks of 20 ms in the comparison with other systems.
+    #[must_use]
+    pub fn of_20_ms() -> DiskOptions {
+        DiskOptions {
+            read_us: 20_000..20_001,
+            write_us: 20_000..20_001,
+            flush_us: 0..1,
+            bytes_per_s: 50_000_000,
+            ..DiskOptions::default()
         }
     }
 }
@@ -199,7 +231,7 @@ struct State {
     delay: Duration,
     counts: DiskCounts,
     head: rotating::Head,
-    /// The end of the last call in the queue of a rotating disk.
+    /// The end of the last call in the queue of a rotating disk, or else of the last transfer.
     busy_until: Option<Instant>,
     /// Grows with every crash. Calls that began before the crash never return.
     life: u64,
@@ -347,6 +379,11 @@ impl SimDisk {
         self.shared.state.lock().options.is_rotating = is_rotating;
     }
 
+    /// Gives the disk another behaviour from its next call on.
+    pub fn set_options(&self, options: DiskOptions) {
+        self.shared.state.lock().options = options;
+    }
+
     /// Makes every call hang until `thaw`.
     pub fn freeze(&self) {
         self.shared.frozen.send_replace(true);
@@ -483,13 +520,35 @@ impl State {
         };
         self.counts.booked += booked;
         if !self.options.is_rotating {
-            return retry + Duration::from_micros(self.rng.range(range_us.clone()));
+            let own = Duration::from_micros(self.rng.range(range_us.clone()));
+            return retry + own + self.book_transfer(call);
         }
 
         let now = Instant::now();
         let end = self.busy_until.unwrap_or(now).max(now) + booked + retry;
         self.busy_until = Some(end);
         end - now
+    }
+
+    /// Returns the time until the bytes of a call have had their turn.
+    fn book_transfer(&mut self, call: Call) -> Duration {
+        let (Call::Read { count, .. } | Call::Write { count, .. }) = call else {
+            return Duration::ZERO;
+        };
+        let bytes = count * BLOCK_SIZE as u64;
+        let Some(time_ns) = (bytes * 1_000_000_000).checked_div(self.options.bytes_per_s) else {
+            return Duration::ZERO;
+        };
+
+        let now = Instant::now();
+        let end = self.busy_until.unwrap_or(now).max(now) + Duration::from_nanos(time_ns);
+        self.busy_until = Some(end);
+        end - now
+    }
+
+    fn is_next_write_late(&mut self) -> bool {
+        // Other disks draw no number here, so that their seeds keep their runs.
+        self.options.late_percent > 0 && self.rng.percent(self.options.late_percent)
     }
 
     fn move_head(&mut self, at: u64, count: u64) -> Duration {
@@ -635,6 +694,12 @@ impl BlockDevice for SimDisk {
 
             let count = (length / BLOCK_SIZE) as u64;
             self.check(at, count)?;
+            let is_late = self.shared.state.lock().is_next_write_late();
+            if is_late {
+                let life = self.take_time(Call::Write { at, count }).await;
+                self.hang_if_dead(life).await;
+            }
+
             self.pass().await;
             let life = {
                 // From here on, a crash may leave any part of the write. What a read returns before
@@ -694,8 +759,10 @@ impl BlockDevice for SimDisk {
                 state.life
             };
 
-            self.take_time(Call::Write { at, count }).await;
-            self.hang_if_dead(life).await;
+            if !is_late {
+                self.take_time(Call::Write { at, count }).await;
+                self.hang_if_dead(life).await;
+            }
             Ok(())
         })
     }

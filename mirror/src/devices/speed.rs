@@ -34,6 +34,17 @@ const APPEND_PROMPT: Duration = Duration::from_millis(4);
 /// This many prompt writes refute all slow appends of large batches.
 const PROMPT_EVIDENCE: u32 = 2;
 
+/// A disk with quicker appends does not overlap them, because large batches spare the processors.
+const APPEND_WORTH_OVERLAP: Duration = Duration::from_micros(400);
+/// So many appends begin within the time of one. They must not begin together, because the next
+/// group would then wait until the first of them has ended.
+const OVERLAPS: u32 = 10;
+/// Each slower append lets the quickest one grow by this part of its time.
+const QUICKEST_DIVISOR: u32 = 32;
+/// The calls that a checkpoint keeps in flight for scattered blocks on flash, which reaches its
+/// rate only with a deep queue.
+pub(crate) const SCATTERED_PARALLEL: usize = 32;
+
 /// The time for a stretch on a rotating disk. It counts until slices have measured one.
 const STRETCH_ROTATING: Duration = Duration::from_millis(8);
 /// A disk that needs less for a stretch does not seek, however slow its flushes are.
@@ -56,6 +67,8 @@ pub(crate) struct Speed {
     slow_large_appends: u32,
     /// The recent small writes that were prompt. A slow one refutes several.
     prompt_writes: u32,
+    /// The shortest time of the recent appends. Busy processors would lengthen the average.
+    quickest_append: Option<Duration>,
     /// The time in which a checkpoint writes one stretch.
     stretch: Duration,
     /// Whether the disk has the class `ssd`.
@@ -90,6 +103,11 @@ impl Speed {
 
     /// Notes the time of an append to the log, with its flush, for a batch of so many bytes.
     pub(crate) fn note_batch(&mut self, time: Duration, bytes: usize) {
+        let grown = self.quickest_append.map_or(time, |quickest| {
+            quickest + (quickest / QUICKEST_DIVISOR).max(Duration::from_micros(1))
+        });
+        self.quickest_append = Some(time.min(grown));
+
         if bytes > SMALL_BATCH_BYTES {
             self.note_large_batch(time);
             return;
@@ -97,6 +115,18 @@ impl Speed {
 
         self.note_small_write(time, APPEND_PROMPT);
         self.note_append(time);
+    }
+
+    /// The least time between the starts of two appends in flight. `None` if the disk should have
+    /// only one.
+    pub(crate) fn append_spacing(&self) -> Option<Duration> {
+        Some(self.call_of_slow_flash()? / OVERLAPS)
+    }
+
+    /// The time of a call, if the disk does not rotate and still takes long for each.
+    fn call_of_slow_flash(&self) -> Option<Duration> {
+        self.quickest_append
+            .filter(|quickest| !self.may_rotate() && *quickest >= APPEND_WORTH_OVERLAP)
     }
 
     /// Notes the time of a label, with its flush. A new disk may have made no other small write.
@@ -190,6 +220,14 @@ impl Speed {
     /// The debt in stretches beyond which a checkpoint is due.
     pub(crate) fn debt_due(&self) -> usize {
         self.stretches_in(DEBT_DUE)
+    }
+
+    /// The dirty blocks beyond which a checkpoint is due. Slow flash needs a call for each block of
+    /// a stretch, so the stretches would show its debt only after a slice that is far too long.
+    pub(crate) fn dirty_blocks_due(&self) -> usize {
+        let rounds = |call: Duration| DEBT_DUE.div_duration_f64(call).ceil() as usize;
+        self.call_of_slow_flash()
+            .map_or(usize::MAX, |call| rounds(call) * SCATTERED_PARALLEL)
     }
 
     /// The debt in stretches beyond which scattered groups wait.
@@ -298,6 +336,25 @@ mod tests {
         speed.begin_slice();
         speed.note_slice(125, 125, 125 * STRETCH_ROTATING);
         assert!(speed.is_slow());
+    }
+
+    #[test]
+    fn only_slow_flash_overlaps_appends() {
+        let mut speed = Speed::default();
+        speed.note_batch(Duration::from_millis(20), 4096);
+        assert_eq!(speed.append_spacing(), None, "the disk may rotate");
+        speed.set_flash(true);
+        assert_eq!(speed.append_spacing(), Some(Duration::from_millis(2)));
+
+        speed.note_batch(Duration::from_micros(50), 4096);
+        for _ in 0..50 {
+            speed.note_batch(Duration::from_millis(5), 4096);
+        }
+        assert_eq!(speed.append_spacing(), None, "the processors were busy");
+        for _ in 0..50 {
+            speed.note_batch(Duration::from_millis(5), 4096);
+        }
+        assert!(speed.append_spacing().is_some(), "the disk has become slow");
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub(crate) const RECORD_BLOCKS_MAX: u64 =
 /// The log keeps at least this many blocks beside the summary.
 pub(crate) const RING_BLOCKS_MIN: u64 = crate::format::LOG_BLOCKS_MIN / 8 * 7;
 const _: () = assert!(RING_BLOCKS_MIN >= 3 * RECORD_BLOCKS_MAX);
-/// Maximum number of blocks that one batch puts into the log.
+/// Maximum number of blocks that the batches in flight put into the log together.
 pub(crate) const BATCH_BLOCKS_MAX: u64 = 2048;
 const _: () = assert!(BATCH_BLOCKS_MAX >= RECORD_BLOCKS_MAX);
 

@@ -7,7 +7,8 @@
 //! `checkpoint_end`, write the label, flush, `release`.
 //!
 //! This file has the state and the label. The steps are in `plan`, `apply` and `checkpoint`. `tags`
-//! has the cache of tag blocks, and `uncertain` the groups that other copies may lack.
+//! has the cache of tag blocks, `uncertain` the groups that other copies may lack, and `flight` the
+//! batches between `plan` and `commit`.
 //!
 //! Invariants:
 //! - Everything that is visible (tags, bitmap, overlay) is durable: `commit` runs only after the
@@ -28,12 +29,16 @@
 
 mod apply;
 mod checkpoint;
+mod flight;
 mod incoming;
 mod plan;
 mod tags;
 mod uncertain;
 
 pub(crate) use checkpoint::Checkpoint;
+#[cfg(test)]
+pub(crate) use flight::UNBROKEN_BLOCKS_MAX;
+pub(crate) use flight::{APPENDS_MAX, FlightBug};
 pub(crate) use incoming::Incoming;
 pub(crate) use plan::Plan;
 pub(crate) use tags::{LOST, Lookup, has_lost};
@@ -50,6 +55,7 @@ use crate::repairs::positions::{Positions, Timeline};
 use crate::server::debt::Debt;
 use bytes::Bytes;
 use cluster::{Epoch, MirrorId, VecMap};
+use flight::Flight;
 use lru::LruCache;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tags::TagBlock;
@@ -113,8 +119,7 @@ pub(crate) struct DiskCore {
     debt: Debt,
     pub speed: Speed,
     writing_home: BTreeSet<Addr>,
-    /// Tag blocks that the planned batch will change.
-    pinned: BTreeSet<u32>,
+    pub flight: Flight,
     uncertain: VecMap<MirrorId, BTreeMap<(Writer, u64), Uncertain>>,
     completed: VecMap<(MirrorId, Writer), u64>,
     /// An epoch, and the last group of each writer that was accepted in it.
@@ -183,7 +188,7 @@ impl DiskCore {
             debt: Debt::default(),
             speed: Speed::default(),
             writing_home: BTreeSet::new(),
-            pinned: BTreeSet::new(),
+            flight: Flight::default(),
             uncertain: VecMap::new(),
             completed: VecMap::new(),
             accepted: (Epoch(0), VecMap::new()),
@@ -221,7 +226,7 @@ impl DiskCore {
 
     /// See [`LogState::shorten`]. The caller must write the label before the next record.
     pub(crate) fn shorten_log(&mut self, blocks: u64) -> bool {
-        self.log.shorten(blocks)
+        self.flight.is_empty() && self.log.shorten(blocks)
     }
 
     /// The highest counter seen so far.

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A writer's groups for a mirror become durable in the order of `write` (`queue`). A group is
-//!   answered only after the flush that covers it.
+//!   answered only after the flush that covers it and all earlier records (`overlap`).
 //! - The first failed write or flush faults the disk, which then stops writing and serving. If the
 //!   disk is merely full, writes wait (`patient`).
 //! - Contents and tags that cannot be read are damaged. The other copies repair them, if the disk
@@ -23,6 +23,7 @@ pub(crate) mod front;
 mod growth;
 mod mend;
 pub(crate) mod open;
+mod overlap;
 mod probes;
 mod queue;
 mod read_back;
@@ -33,24 +34,26 @@ pub(super) mod summary;
 mod suspects;
 
 use crate::api::BlockDevice;
+use crate::devices::speed::SCATTERED_PARALLEL;
 use crate::events::DiskErrors;
 use crate::format::log::RecordKind;
 use crate::format::scrub::ScrubRecord;
 use crate::format::{Addr, Label, OpenError, TagEntry, first_in_tag_block};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
-use crate::server::disk_core::{Checkpoint, DiskCore, Incoming, Plan, has_lost};
+use crate::server::disk_core::{Checkpoint, DiskCore, FlightBug, Incoming, Plan, has_lost};
 use crate::shell::devices::patient::{Condition, PatientDevice};
 use crate::shell::disk::open::{Expected, open_core};
 use crate::shell::governor::Governor;
 use crate::shell::tasks::{Tasks, parallel};
-use batches::Batches;
 use bytes::Bytes;
 use cluster::config::Regions;
 use cluster::unflushed::is_no_space;
 use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, watch};
+use discards::Claim;
 use elevator::Elevator;
+use overlap::answer;
 use parking_lot::Mutex;
-use queue::{Batch, Queue, Work, is_crowded};
+use queue::{Queue, Work, is_crowded};
 pub(crate) use read_back::Rewritten;
 use reads::Streaming;
 pub(crate) use reads::{ReadEffort, Unread};
@@ -71,8 +74,9 @@ const LONG_RUN_BLOCKS_MAX: usize = 4096;
 const FRESH_PARALLEL: usize = 4;
 /// Number of parallel writes of a checkpoint.
 const CHECKPOINT_PARALLEL: usize = 4;
-/// The same for scattered blocks on flash, which reaches its rate only with a deep queue.
-const SCATTERED_PARALLEL: usize = 32;
+/// The same for scattered blocks on flash that is in debt. At other times it gets only
+/// `SCATTERED_PARALLEL`, because the log may queue behind these writes.
+const HURRIED_PARALLEL: usize = 64;
 /// Maximum number of requests that are served at a time. Further ones wait. A disk that does not
 /// respond delays no other disk's requests.
 const QUESTIONS_MAX: usize = 128;
@@ -151,8 +155,8 @@ pub(crate) struct Disk {
     on_news: OnNews,
     /// Held during a checkpoint.
     checkpointing: tokio::sync::Mutex<()>,
-    /// Held from the choice of a batch until it is written, so that the log keeps its size.
-    appending: Arc<tokio::sync::Mutex<()>>,
+    /// Each batch shares this from its choice to its commit, so that the log keeps its size.
+    appending: Arc<tokio::sync::RwLock<()>>,
     pub scrub: watch::Sender<ScrubRecord>,
     /// Signalled when `scrub` has a change that must not wait for the next regular save.
     pub save_due: Notify,
@@ -280,15 +284,6 @@ impl Disk {
         disk
     }
 
-    async fn run_committer(self: Arc<Self>) {
-        let mut batches = Batches::of(&self);
-        while let Some((batch, _appending)) = batches.next().await {
-            if let Err(e) = self.commit(batch).await {
-                self.fault(&e);
-            }
-        }
-    }
-
     async fn run_checkpointer(self: Arc<Self>) {
         loop {
             let asked = tokio::time::timeout(CHECKPOINT_EVERY, self.checkpoint.notified()).await;
@@ -401,7 +396,7 @@ impl Disk {
         let done = self.reading_back(&incoming, done);
         queue.work.push_back(Work::Log(incoming, done));
         drop(queue);
-        // The task `run_committer` takes the group in its next batch, and `commit` calls `done`.
+        // The task `run_committer` takes the group in its next batch, and calls `done`.
         self.wake.notify_one();
         Ok(())
     }
@@ -485,8 +480,8 @@ impl Disk {
     /// Makes a batch durable through the log, then reports the outcome to each write's callback. If
     /// fresh data finds no space at home, requeues the batch instead. Returns any other I/O error,
     /// so that the caller faults the disk.
-    async fn commit(&self, batch: Batch) -> io::Result<()> {
-        let (mut writes, mut dones): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+    async fn commit_alone(&self, groups: Vec<(Incoming, Done)>) -> io::Result<()> {
+        let (mut writes, mut dones): (Vec<_>, Vec<_>) = groups.into_iter().unzip();
         while !writes.is_empty() {
             let has_fresh_data = writes.iter().any(|write| write.head.fresh_data);
             let for_retry = has_fresh_data.then(|| writes.clone());
@@ -494,20 +489,17 @@ impl Disk {
             writes = match (self.log_writes(writes).await, for_retry) {
                 (Ok(rest), _) => rest,
                 (Err(error), Some(writes)) if is_no_space(&error) => {
+                    self.with(|core| core.flight.abandon());
                     self.again_through_log(writes, dones);
                     return Ok(());
                 }
                 (Err(error), _) => {
-                    for done in dones {
-                        done(Outcome::Faulted);
-                    }
+                    answer(dones, Outcome::Faulted);
                     return Err(error);
                 }
             };
 
-            for done in dones.drain(..dones.len() - writes.len()) {
-                done(Outcome::Written);
-            }
+            answer(dones.drain(..dones.len() - writes.len()), Outcome::Written);
         }
         Ok(())
     }
@@ -519,9 +511,7 @@ impl Disk {
         let mut queue = self.queue.lock();
         if self.is_faulted() {
             drop(queue);
-            for done in dones {
-                done(Outcome::Faulted);
-            }
+            answer(dones, Outcome::Faulted);
             return;
         }
 
@@ -534,27 +524,37 @@ impl Disk {
     }
 
     /// Makes a batch durable, and then visible. Returns [`Plan::rest`].
-    async fn log_writes(&self, mut writes: Vec<Incoming>) -> io::Result<Vec<Incoming>> {
-        self.require_back_for(&writes).await?;
-        let _claim = self.avoid_discards(&mut writes);
-        let mut plan = self.plan(writes).await?;
+    async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<Vec<Incoming>> {
+        let (mut plan, _claim) = self.prepare(writes).await?;
         let rest = std::mem::take(&mut plan.rest);
-        self.allow_scattered_records(&plan).await?;
-        self.protect_older_label(&plan).await?;
-        self.write_fresh(&plan).await?;
-        let began = Instant::now();
-        self.append_records(&plan).await?;
+        let time = self.append_records(&plan).await?;
+        self.make_visible(plan, time);
+        Ok(rest)
+    }
 
+    /// Plans a batch, and writes all that must precede its records.
+    async fn prepare(&self, mut writes: Vec<Incoming>) -> io::Result<(Plan, Claim<'_>)> {
+        self.require_back_for(&writes).await?;
+        let claim = self.avoid_discards(&mut writes);
+        let plan = self.plan(writes).await?;
+        self.allow_scattered_records(&plan).await?;
+        self.protect_older_label().await?;
+        self.write_fresh(&plan).await?;
+        Ok((plan, claim))
+    }
+
+    /// Commits the oldest batch in flight, whose append has taken this time.
+    fn make_visible(&self, plan: Plan, time: Duration) {
         let mut core = self.core.lock();
         if self.has_front() {
             core.speed.note_append_to_front();
         } else {
-            core.speed.note_batch(began.elapsed(), plan.bytes());
+            core.speed.note_batch(time, plan.bytes());
         }
         core.commit(plan);
         core.evict_tags();
         let is_checkpoint_due = is_crowded(core.log())
-            || core.debt() > core.speed.debt_due()
+            || core.is_in_debt()
             || core.tags_crowded()
             || core.dirty().0 > OVERLAY_BLOCKS_MAX;
         drop(core);
@@ -563,7 +563,6 @@ impl Disk {
             // The task `run_checkpointer` writes the blocks home, and frees the log.
             self.checkpoint.notify_one();
         }
-        Ok(rest)
     }
 
     /// Loads the tag blocks of a batch, and plans it.
@@ -628,7 +627,9 @@ impl Disk {
     }
 
     /// Appends a batch's records to the log, and flushes. They wrap around at the log's end.
-    async fn append_records(&self, plan: &Plan) -> io::Result<()> {
+    /// Returns the time that this has taken.
+    async fn append_records(&self, plan: &Plan) -> io::Result<Duration> {
+        let began = Instant::now();
         let geometry = self.with(|c| c.geometry);
         let ring = self.with(|c| c.log().blocks());
         let bytes_to_end = (ring - plan.pos) as usize * BLOCK_SIZE;
@@ -642,15 +643,28 @@ impl Disk {
                     .write_to_front(geometry.log_start, wrapped)
                     .await?;
             }
-            Ok(())
         } else if wrapped.is_empty() {
-            self.device.write_and_flush(head, at_head).await
+            self.end_append(plan, head, at_head).await?;
         } else {
             self.device.write(head, at_head).await?;
-            self.device
-                .write_and_flush(geometry.log_start, wrapped)
-                .await
+            self.end_append(plan, geometry.log_start, wrapped).await?;
         }
+        Ok(began.elapsed())
+    }
+
+    /// Writes the last part of an append, and flushes.
+    async fn end_append(&self, plan: &Plan, at: u64, parts: Vec<Bytes>) -> io::Result<()> {
+        if !plan.follows_others {
+            return self.device.write_and_flush(at, parts).await;
+        }
+
+        // Flushes take turns, because the kernel reports a loss to only one of them. The single
+        // call would keep its turn during the write, and so hold up the earlier appends.
+        self.device.write(at, parts).await?;
+        if cfg!(test) && self.with(|core| core.flight.has_bug(FlightBug::FlushesAtOnce)) {
+            return self.device.segmented().flush().await;
+        }
+        self.device.flush().await
     }
 
     /// Performs writes of a checkpoint, with neighbouring blocks coalesced.
@@ -663,9 +677,13 @@ impl Disk {
 
         // The deep queue has about as many bytes as the usual one with full runs.
         let run_blocks = count / writes.len().max(1);
-        let is_scattered = run_blocks * SCATTERED_PARALLEL <= RUN_BLOCKS_MAX * CHECKPOINT_PARALLEL;
+        let is_in_debt = self.with(|core| core.is_in_debt());
+        let has_depth = |calls: usize| run_blocks * calls <= RUN_BLOCKS_MAX * CHECKPOINT_PARALLEL;
         // The class alone decides, because only a deep queue can refute that an SSD seeks.
-        let calls = if is_scattered && self.with(|core| core.speed.is_flash()) {
+        let is_flash = self.with(|core| core.speed.is_flash());
+        let calls = if is_flash && is_in_debt && has_depth(HURRIED_PARALLEL) {
+            HURRIED_PARALLEL
+        } else if is_flash && has_depth(SCATTERED_PARALLEL) {
             SCATTERED_PARALLEL
         } else {
             CHECKPOINT_PARALLEL

@@ -97,7 +97,7 @@ pub(super) fn incoming(
     }
 }
 
-async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
+pub(super) async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
     let addrs: Vec<u64> = (0..blocks).map(|i| 100 + u64::from(i)).collect();
     let mut out = BTreeMap::new();
     for (i, got) in disk.read(&addrs).await.unwrap().into_iter().enumerate() {

@@ -4,15 +4,16 @@
 use crate::api::{BlockDevice, BlockWrite, Kind, MirrorError, Mirrors, Tag, Version, WriteGroup};
 use crate::format::format_disk;
 use crate::shell::mirror::{Mirror, MirrorOptions};
-use crate::testing::SimDisk;
+use crate::testing::{DiskOptions, SimDisk};
 use bytes::Bytes;
-use cluster::config::{MapForm, MemberState};
+use cluster::config::{Applied, Class, ClassCommand, MapForm, MemberState, PoolCommand};
 use cluster::testing::{FixedCluster, FixedGroup, Rng, SimNet, test_config};
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Layer, MirrorId, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+mod appends;
 mod config_sync;
 mod damaged_logs;
 mod deaths;
@@ -55,6 +56,7 @@ struct World {
     group: FixedGroup,
     disks: BTreeMap<u32, SimDisk>,
     nodes: BTreeMap<u32, (Arc<FixedCluster>, Arc<Mirror>)>,
+    tag_blocks_max: usize,
 }
 
 impl World {
@@ -79,6 +81,7 @@ impl World {
             group,
             disks: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            tag_blocks_max: 64,
         };
         for n in 1..=nodes {
             let disk = SimDisk::new(
@@ -102,13 +105,22 @@ impl World {
     async fn start(&mut self, n: u32, cluster: Arc<FixedCluster>) {
         let disk: Arc<dyn BlockDevice> = Arc::new(self.disks[&n].clone());
         let options = MirrorOptions {
-            tag_blocks_max: 64,
+            tag_blocks_max: self.tag_blocks_max,
             ..MirrorOptions::default()
         };
         let mirror = Mirror::start(cluster.clone(), vec![(DiskId(n), disk)], options)
             .await
             .unwrap();
         self.nodes.insert(n, (cluster, mirror));
+    }
+
+    /// Gives all disks the class `ssd`, and this behaviour.
+    fn use_flash(&self, options: &DiskOptions) {
+        for (n, disk) in &self.disks {
+            disk.set_options(options.clone());
+            let set = PoolCommand::Classes(ClassCommand::SetDisk(DiskId(*n), Class::Ssd));
+            assert_eq!(self.group.apply(&cluster::Command::Pool(set)), Applied::Ok);
+        }
     }
 
     fn at(&self, n: u32) -> Arc<dyn Mirrors> {

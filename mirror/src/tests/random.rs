@@ -39,6 +39,8 @@ struct Run {
     next: u64,
     crashes: u64,
     is_scattered: bool,
+    /// Whether most groups are so plain that they may overlap.
+    is_plain: bool,
 }
 
 fn copies_for(seed: u64) -> u32 {
@@ -80,6 +82,7 @@ impl Run {
             next: 1,
             crashes: 0,
             is_scattered: false,
+            is_plain: false,
         }
     }
 
@@ -101,8 +104,9 @@ impl Run {
         }
 
         let mirrors = self.world.at(node);
+        let rarity = if self.is_plain { 10 } else { 1 };
         for _ in 0..self.rng.range(1..8) {
-            let count = if self.rng.percent(15) {
+            let count = if self.rng.percent(15 / rarity) {
                 OWN as usize
             } else {
                 self.rng.range(1..5) as usize
@@ -123,7 +127,7 @@ impl Run {
             }
 
             let mut group = WriteGroup {
-                fresh_data: self.rng.percent(40),
+                fresh_data: self.rng.percent(40 / rarity),
                 writes: writes
                     .iter()
                     .map(|(i, v)| {
@@ -140,7 +144,8 @@ impl Run {
                     .collect(),
             };
 
-            let stretches = Vec::from_iter((0..OWN / RUN).filter(|_| self.rng.percent(10)));
+            let stretches = (0..OWN / RUN).filter(|_| self.rng.percent(10 / rarity));
+            let stretches = Vec::from_iter(stretches);
             for stretch in stretches {
                 let run = self.index(node, stretch * RUN)..self.index(node, stretch * RUN) + RUN;
                 group
@@ -371,6 +376,31 @@ async fn random_crashes_spare_scattered_copies() {
         }
         run.check().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn random_crashes_tear_overlapping_appends() {
+    let (from, to) = seeds();
+    let mut overlaps = 0;
+    for seed in from..to {
+        println!("seed {seed}");
+        let mut run = if seed % 3 == 2 {
+            Run::scattered(seed).await
+        } else {
+            Run::new(seed).await
+        };
+        run.world.use_flash(&DiskOptions::default().erratic());
+        run.is_plain = true;
+        for _ in 0..120 {
+            run.step().await;
+        }
+        for (_, mirror) in run.world.nodes.values() {
+            overlaps += mirror.overlapping_appends();
+        }
+        run.check().await;
+    }
+    println!("{overlaps} overlaps");
+    assert!(overlaps > 0);
 }
 
 /// In this run, nodes die while they exchange groups whose blocks were written again.

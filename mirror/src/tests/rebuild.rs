@@ -43,6 +43,7 @@ impl Site {
         let group = FixedGroup::new(&net, config);
         group.set_auto(&[Layer::Sld, Layer::Fs]);
         let mut site = Site(World {
+            tag_blocks_max: 64,
             net,
             group,
             disks: BTreeMap::new(),

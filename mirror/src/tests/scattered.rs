@@ -76,6 +76,7 @@ impl World {
 
         let nodes = BTreeMap::new();
         let mut world = World {
+            tag_blocks_max: 64,
             net,
             group,
             disks,

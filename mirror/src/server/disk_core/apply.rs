@@ -12,13 +12,13 @@ use cluster::BLOCK_SIZE;
 use cluster::config::Position;
 
 impl DiskCore {
-    /// Makes the planned batch visible. The caller must have made it durable.
+    /// Makes the oldest planned batch visible. The caller must have made it durable.
     pub(crate) fn commit(&mut self, plan: Plan) {
         for (record, sum, write) in plan.records {
             assert_eq!(
                 record.sequence,
                 self.log.head().sequence,
-                "nothing is appended between a batch's plan and its commit"
+                "batches are committed in the order of their plans"
             );
             self.marks.push_back(self.log.head());
             self.log.append(record.blocks(), sum);
@@ -27,7 +27,7 @@ impl DiskCore {
                 self.forget_fingerprints(&record);
             }
         }
-        self.pinned.clear();
+        self.flight.end_oldest();
         self.durable = self.log.head().sequence - 1;
     }
 

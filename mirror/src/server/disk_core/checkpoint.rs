@@ -54,6 +54,12 @@ impl DiskCore {
         self.debt.stretches()
     }
 
+    /// Whether the debt is so high that a checkpoint is due.
+    pub(crate) fn is_in_debt(&self) -> bool {
+        self.debt() > self.speed.debt_due()
+            || self.overlay.len() + self.tags_dirty > self.speed.dirty_blocks_due()
+    }
+
     /// Collects the newest contents of the stretches that have waited longest.
     pub(crate) fn checkpoint_begin(&mut self) -> Checkpoint {
         let slice = self.debt.begin_slice(self.speed.slice_stretches());

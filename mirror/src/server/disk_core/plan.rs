@@ -3,9 +3,10 @@
 //!
 //! Excludes: making the batch visible (`apply`).
 
+use super::flight::{Append, FlightBug, joined_spans};
 use super::{DiskCore, Incoming, MapBug, counter};
 use crate::api::Version;
-use crate::format::log::{BATCH_BLOCKS_MAX, LogSlot, Record, RecordKind, Skipped};
+use crate::format::log::{BATCH_BLOCKS_MAX, LogSlot, Mark, Record, RecordKind, Skipped};
 use crate::format::places::SlotPlaces;
 use crate::format::{Addr, Checksum, FEATURE_ONE_FLUSH, TagEntry};
 use crate::message::{Slot, WriteHead, WriteMode};
@@ -22,6 +23,8 @@ pub(crate) struct Plan {
     pub is_hasty: bool,
     /// Position of the records in the log.
     pub pos: u64,
+    /// Whether earlier appends were in flight when it was planned.
+    pub follows_others: bool,
     /// The records with their payload.
     pub parts: Vec<Bytes>,
     pub records: Vec<(Record, Checksum, Incoming)>,
@@ -35,13 +38,6 @@ impl Plan {
         let fresh = self.home.iter().map(|(_, data)| data);
         fresh.chain(&self.parts).map(Bytes::len).sum()
     }
-}
-
-/// Whether no block occurs twice in a batch.
-fn are_apart(writes: &[Incoming]) -> bool {
-    let mut spans = Vec::from_iter(writes.iter().flat_map(Incoming::spans));
-    spans.sort_unstable_by_key(|span| span.start);
-    spans.windows(2).all(|pair| pair[0].end <= pair[1].start)
 }
 
 /// Whether no group of a batch writes a block that an earlier one may send directly home.
@@ -206,26 +202,29 @@ impl DiskCore {
             && (are_apart || spares_fresh_blocks(writes))
     }
 
-    /// Decides what each incoming group changes, and lays out the writes.
-    /// The log must have space, and `missing` must return nothing.
+    /// Decides what each incoming group changes, and lays out the writes behind those in flight.
+    /// The log must have space, and `missing` must return nothing. If other appends are in flight,
+    /// the flight must admit each group.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
-        // Reads evict tag blocks while the shell writes the batch, and `commit` needs these.
-        self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
+        let tag_blocks = BTreeSet::from_iter(writes.iter().flat_map(Incoming::tag_blocks));
         assert!(
-            self.pinned.iter().all(|block| self.tags.contains(block)),
+            tag_blocks.iter().all(|block| self.tags.contains(block)),
             "the tag blocks of a batch are in memory"
         );
 
+        let epoch = writes.first().map_or(Epoch(0), |write| write.epoch);
+        let spans = joined_spans(&writes);
         let mut planned = Planned {
             entries: BTreeMap::new(),
-            are_apart: are_apart(&writes),
+            are_apart: spans.len() == writes.iter().flat_map(Incoming::spans).count(),
         };
         let is_hasty = self.may_hurry(&writes, planned.are_apart);
-        let start = self.log.head();
+        let start = self.planned_head();
         let mut plan = Plan {
             home: Vec::new(),
             is_hasty,
             pos: start.pos,
+            follows_others: !self.flight.is_empty(),
             parts: Vec::new(),
             records: Vec::new(),
             rest: Vec::new(),
@@ -233,6 +232,10 @@ impl DiskCore {
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
 
+        let mut durable = self.durable;
+        if self.flight.has_bug(FlightBug::ClaimsUnflushedRecords) {
+            durable = start.sequence - 1;
+        }
         let mut chain = start.chain;
         let mut heard = Vec::new();
         if self.keeps_positions() {
@@ -258,7 +261,7 @@ impl DiskCore {
             let record = Record {
                 kind: write.kind,
                 sequence,
-                durable: self.durable,
+                durable,
                 is_hasty,
                 mirror: write.head.mirror,
                 places: write.places.clone(),
@@ -270,17 +273,7 @@ impl DiskCore {
                 skipped: layout.skipped,
                 heard: std::mem::take(&mut heard),
             };
-            let (head, sum) =
-                if self.has_bug(MapBug::UnmarkedRecords) && record.places.are_scattered() {
-                    let places = SlotPlaces::default();
-                    Record {
-                        places,
-                        ..record.clone()
-                    }
-                    .encode(&self.uuid, &chain)
-                } else {
-                    record.encode(&self.uuid, &chain)
-                };
+            let (head, sum) = self.encode(&record, &chain);
             log_blocks += record.blocks();
             plan.parts.push(head);
             plan.parts.append(&mut layout.payload);
@@ -288,7 +281,30 @@ impl DiskCore {
             chain = sum;
         }
 
+        let end = Mark {
+            pos: (start.pos + log_blocks) % self.log.blocks(),
+            sequence: start.sequence + plan.records.len() as u64,
+            chain,
+        };
+        self.flight.begin(Append {
+            end,
+            blocks: log_blocks,
+            epoch,
+            spans,
+            tag_blocks,
+        });
         plan
+    }
+
+    fn encode(&self, record: &Record, chain: &Checksum) -> (Bytes, Checksum) {
+        if self.has_bug(MapBug::UnmarkedRecords) && record.places.are_scattered() {
+            let unmarked = Record {
+                places: SlotPlaces::default(),
+                ..record.clone()
+            };
+            return unmarked.encode(&self.uuid, chain);
+        }
+        record.encode(&self.uuid, chain)
     }
 
     /// Decides which blocks a group changes, and whether their contents go through the log.

@@ -150,9 +150,9 @@ impl DiskCore {
             let Some((block, tags)) = self.tags.pop_lru() else {
                 return;
             };
-            // Dirty blocks stay until they are home. Those of the current batch stay until it is
+            // Dirty blocks stay until they are home. Those of a batch in flight stay until it is
             // committed.
-            if tags.dirty != 0 || self.pinned.contains(&block) {
+            if tags.dirty != 0 || self.flight.needs_tags(block) {
                 self.tags.put(block, tags);
             } else if tags.written_in == Some(self.generation) {
                 self.generation += 1;

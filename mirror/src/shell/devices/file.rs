@@ -37,7 +37,7 @@ const STREAMERS: usize = 8;
 const STREAM_BLOCKS: usize = 64;
 /// Maximum number of writes and flushes in flight. `disk` never needs more, so none waits here for
 /// others.
-const WRITERS: usize = 38;
+const WRITERS: usize = 78;
 /// Indices into `FileDevice::lanes`.
 const READ: usize = 0;
 const STREAM: usize = 1;

@@ -1,16 +1,17 @@
-//! Lets the committer wait for its next batch: for work, for space, for tags, and for more of a
-//! stream.
+//! Lets the committer wait for its next batch: for work, for space, for tags, for more of a
+//! stream, and for its distance from the appends in flight.
 //!
 //! Excludes: the choice of the groups (`queue`).
 
 use super::Disk;
 use super::queue::{Batch, Lane};
 use super::reads::{ReadEffort, Streaming};
+use crate::server::disk_core::DiskCore;
 use crate::shell::tasks::Tasks;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::OwnedRwLockReadGuard;
 use tokio::time::{Instant, timeout_at};
 
 /// A stream has paused if no group comes for this long. A trip to the log takes about as long.
@@ -20,6 +21,9 @@ const GATHER_TIME_MAX: Duration = Duration::from_millis(600);
 /// The most batches that start at once because earlier waits were in vain.
 const SKIPS_MAX: u32 = 32;
 
+/// A batch's share of the lock `Disk::appending`.
+pub(super) type Appending = OwnedRwLockReadGuard<()>;
+
 /// The batches of one disk.
 pub(super) struct Batches {
     disk: Arc<Disk>,
@@ -28,6 +32,8 @@ pub(super) struct Batches {
     vain_waits: u32,
     /// The number of batches that will start without a wait.
     skips: u32,
+    /// The earliest start of a batch beside the last one.
+    next_overlap: Option<Instant>,
 }
 
 impl Batches {
@@ -37,11 +43,12 @@ impl Batches {
             loads: Tasks::default(),
             vain_waits: 0,
             skips: 0,
+            next_overlap: None,
         }
     }
 
     /// Returns a batch with the lock `Disk::appending`, or `None` if the disk has failed.
-    pub(super) async fn next(&mut self) -> Option<(Batch, OwnedMutexGuard<()>)> {
+    pub(super) async fn next(&mut self) -> Option<(Batch, Appending)> {
         // These groups have come during the last batch, so their writer waits for no answers.
         if self.skips > 0 && self.disk.queue.lock().has_short_streams() {
             self.skips = 0;
@@ -49,9 +56,11 @@ impl Batches {
 
         while !self.disk.is_faulted() {
             self.gather().await;
+            self.keep_distance().await;
             let disk = &self.disk;
-            let appending = Arc::clone(&disk.appending).lock_owned().await;
-            let next = disk.with(|core| disk.queue.lock().take_batch(core));
+            let appending = Arc::clone(&disk.appending).read_owned().await;
+            let spacing = disk.append_spacing();
+            let next = disk.with(|core| disk.queue.lock().take_batch(core, spacing.is_some()));
 
             for (lane, blocks) in next.loads {
                 self.loads.spawn(load(Arc::clone(disk), lane, blocks));
@@ -59,13 +68,27 @@ impl Batches {
             if next.is_starved {
                 disk.checkpoint.notify_one();
             }
-            if !next.batch.is_empty() {
+            if !next.batch.groups.is_empty() {
+                self.next_overlap = spacing.map(|spacing| Instant::now() + spacing);
                 return Some((next.batch, appending));
             }
             drop(appending);
             disk.wake.notified().await;
         }
         None
+    }
+
+    /// Spreads the appends in flight over time. Each new group ends a nap, because the timer is too
+    /// coarse for most disks.
+    async fn keep_distance(&self) {
+        let Some(due) = self.next_overlap else {
+            return;
+        };
+        let disk = &self.disk;
+        let is_busy = |core: &mut DiskCore| !core.flight.is_empty() && !disk.is_faulted();
+        while Instant::now() < due && disk.with(is_busy) && !disk.queue.lock().work.is_empty() {
+            let _ = timeout_at(due, disk.wake.notified()).await;
+        }
     }
 
     /// Lets a slow disk wait while a stream arrives. Otherwise a stream at half of the disk's speed
@@ -96,6 +119,15 @@ impl Batches {
         } else {
             self.vain_waits = 0;
         }
+    }
+}
+
+impl Disk {
+    /// See `Speed::append_spacing`. A disk with a front keeps one append in flight, because its
+    /// back sets the pace.
+    fn append_spacing(&self) -> Option<Duration> {
+        let spacing = self.with(|core| core.speed.append_spacing());
+        spacing.filter(|_| !self.has_front())
     }
 }
 

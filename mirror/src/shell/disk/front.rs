@@ -1,6 +1,6 @@
 //! What a disk does differently with a front, and the move of a front while the disk serves.
 //!
-//! Invariant: a disk gains or loses its front only between two batches.
+//! Invariant: a disk gains or loses its front only while no batch is in flight.
 //!
 //! Excludes: the halves themselves (`shell::devices::fronts`).
 
@@ -99,7 +99,7 @@ impl Disk {
             }
         };
 
-        let _appending = self.appending.lock().await;
+        let _appending = self.appending.write().await;
         let _labelling = self.labelling.lock().await;
         if let Err(error) = copied.and_then(|()| self.require_working()) {
             device.abandon_move().await;

@@ -95,12 +95,10 @@ async fn record_doubt(device: &PatientDevice, core: &mut DiskCore) -> io::Result
 }
 
 impl Disk {
-    /// Replaces the older label if a batch is about to overwrite its tail. That happens only if the
-    /// log goes all the way round between two checkpoints.
-    pub(super) async fn protect_older_label(&self, plan: &Plan) -> io::Result<()> {
-        let records = plan.records.iter();
-        let blocks: u64 = records.map(|(record, ..)| record.blocks()).sum();
-        let fits = |core: &mut DiskCore| blocks + core.older_label_blocks <= core.log().free();
+    /// Replaces the older label if the planned batch is about to overwrite its tail. That happens
+    /// only if the log goes all the way round between two checkpoints.
+    pub(super) async fn protect_older_label(&self) -> io::Result<()> {
+        let fits = |core: &mut DiskCore| core.older_label_blocks <= core.unplanned_blocks();
         if self.with(fits) {
             return Ok(());
         }

@@ -8,6 +8,7 @@
 //! - The groups of a lane keep their order. No group passes one of another epoch.
 //! - Notes and the writes of a recovery or a clearing pass nothing, and nothing passes them.
 //! - A barrier is answered only when all groups before it are durable.
+//! - Nothing passes a barrier or a group that waits for the appends in flight, so these end.
 //! - No lane starves: each slice of a checkpoint works at least half for the lanes that wait.
 //!
 //! Excludes: I/O and clocks.
@@ -42,8 +43,14 @@ pub(super) enum Work {
 
 pub(super) type Lane = (MirrorId, Writer);
 
-/// Groups that share a flush, each with its callback.
-pub(super) type Batch = Vec<(Incoming, Done)>;
+/// Groups that share an append.
+#[derive(Default)]
+pub(super) struct Batch {
+    /// Each with its callback.
+    pub groups: Vec<(Incoming, Done)>,
+    /// Whether the batch may be in flight beside others.
+    pub may_overlap: bool,
+}
 
 /// The queue needs no limit of its own, because each lane has only a window in flight (`client`).
 /// A full queue could not refuse groups anyway: the groups behind a refused one would overtake it.
@@ -52,8 +59,8 @@ pub(super) struct Queue {
     pub work: VecDeque<Work>,
     /// Whether the disk accepts no more work.
     pub closed: bool,
-    /// The writers of the batch that the committer works on.
-    pub committing: Vec<NodeId>,
+    /// The writer of each group that the committer works on, oldest first.
+    pub committing: VecDeque<NodeId>,
     /// See [`super::Disk::strides`].
     pub strides: VecMap<NodeId, u64>,
     /// The lanes that have asked for the tags of their next group, and whether these have come.
@@ -159,17 +166,29 @@ pub(super) fn is_crowded(log: &LogState) -> bool {
 }
 
 impl Queue {
-    /// Takes the next batch, and answers the barriers before it. The caller must have finished the
-    /// previous batch.
-    pub(super) fn take_batch(&mut self, core: &DiskCore) -> Next {
-        self.committing.clear();
+    /// Takes the next batch, and answers the barriers before it. The caller must have planned the
+    /// previous batch, and committed it unless it may overlap.
+    pub(super) fn take_batch(&mut self, core: &DiskCore, can_overlap: bool) -> Next {
+        let is_alone = core.flight.is_empty();
+        if is_alone {
+            self.committing.clear();
+        }
         let mut pass = Pass::default();
+        pass.next.batch.may_overlap = can_overlap;
         let mut passed = Vec::new();
 
         while let Some(work) = self.work.pop_front() {
+            let may_overlap = can_overlap
+                && matches!(&work, Work::Log(group, _)
+                    if core.flight.admits(group, pass.cost.log_blocks));
+            if !is_alone && !may_overlap {
+                passed.push(work);
+                break;
+            }
+
             let (mut group, done) = match work {
                 Work::Log(group, done) => (group, done),
-                Work::Barrier(tx) if passed.is_empty() && pass.next.batch.is_empty() => {
+                Work::Barrier(tx) if passed.is_empty() && pass.next.batch.groups.is_empty() => {
                     let _ = tx.send(());
                     continue;
                 }
@@ -184,8 +203,9 @@ impl Queue {
                 .held_in
                 .is_none_or(|epoch| epoch == group.epoch && is_movable(&group));
             if may_pass && !pass.held.contains(&lane) && self.admit(core, &mut group, &mut pass) {
-                self.committing.push(group.head.writer.node);
-                pass.next.batch.push((group, done));
+                self.committing.push_back(group.head.writer.node);
+                pass.next.batch.groups.push((group, done));
+                pass.next.batch.may_overlap &= may_overlap;
                 continue;
             }
 
@@ -216,7 +236,7 @@ impl Queue {
 
         let is_full = total.share > FRESH_BLOCKS_MAX || total.seeks > BATCH_SEEKS_MAX;
         let is_urgent = is_small && !pass.admitted.contains(&lane);
-        if is_full && !is_urgent && !pass.next.batch.is_empty() {
+        if is_full && !is_urgent && !pass.next.batch.groups.is_empty() {
             return false;
         }
 
@@ -230,7 +250,7 @@ impl Queue {
         }
 
         let log = core.log();
-        let fits = total.log_blocks + reserve(log, group, is_small) <= log.free();
+        let fits = total.log_blocks + reserve(log, group, is_small) <= core.unplanned_blocks();
         let lacks_tags =
             core.tags_full() && group.has_runs() && group.head.mode == WriteMode::Normal;
         let may_borrow = is_small && self.borrowed_blocks < small_reserve(log);

@@ -157,7 +157,7 @@ impl Disk {
         }
 
         let _checkpointing = self.checkpointing.lock().await;
-        let _appending = self.appending.lock().await;
+        let _appending = self.appending.write().await;
         let _labelling = self.labelling.lock().await;
         let ring = geometry.log_blocks - u64::from(blocks);
         if self.is_faulted() || !self.with(|core| core.shorten_log(ring)) {

@@ -1,4 +1,5 @@
-//! The simulator's check of the summaries, the bug that it plants there, and its tiny slices.
+//! The simulator's check of the summaries, the bugs that it plants, its tiny slices, and its count
+//! of overlapping appends.
 
 use super::Mirror;
 use crate::api::REGION_BLOCKS;
@@ -7,6 +8,7 @@ use crate::format::summary::REGION;
 use crate::server::disk_core::MapBug;
 use crate::shell::disk::Disk;
 use cluster::{BoxFuture, DiskId};
+use std::sync::Arc;
 
 impl Mirror {
     /// Finds a region whose tags contradict its summary, and returns its first block.
@@ -26,6 +28,21 @@ impl Mirror {
         for (_, disk) in self.server.disks() {
             disk.with(|core| core.speed.has_tiny_slices = true);
         }
+    }
+
+    /// The number of appends that have begun beside others, on all open disks.
+    pub fn overlapping_appends(&self) -> u64 {
+        let disks = self.server.disks();
+        let overlaps = |(_, disk): &(_, Arc<Disk>)| disk.with(|core| core.flight.overlaps);
+        disks.iter().map(overlaps).sum()
+    }
+
+    /// Whether some disk has several appends in flight now.
+    pub fn is_overlapping(&self) -> bool {
+        let disks = self.server.disks();
+        disks
+            .iter()
+            .any(|(_, disk)| disk.with(|core| core.flight.len() > 1))
     }
 
     /// Plants a bug: the open disks take damaged tags for blank ones. It needs debug assertions.

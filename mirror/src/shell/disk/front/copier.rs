@@ -164,7 +164,7 @@ impl<'a> Copier<'a> {
     /// Waits until no replay needs an unreadable block. Zeros would pass for the end of the log.
     async fn release_bad_records(&self) -> io::Result<()> {
         let disk = self.disk;
-        let appending = disk.appending.lock().await;
+        let appending = disk.appending.write().await;
         let head = disk.with(|core| core.log().head().sequence);
         drop(appending);
 
