@@ -556,6 +556,25 @@ fn has_trims(plan: &Plan) -> bool {
     }
 }
 
+/// Nine runs in seventeen of these modes have erratic flash, on which appends overlap. Rotating
+/// disks and fronts go first.
+fn has_flash(plan: &Plan, options: &WorldOptions) -> bool {
+    let suits = matches!(
+        plan.mode,
+        Mode::Exact
+            | Mode::Concurrent
+            | Mode::Linear
+            | Mode::Lasting
+            | Mode::Snapshots
+            | Mode::Rollbacks
+            | Mode::Deaths
+            | Mode::Queues
+            | Mode::Trims
+    );
+    let is_taken = options.rotating_percent > 0 || options.has_fronts;
+    suits && !is_taken && plan.planted.is_none() && plan.seed % 17 < 9
+}
+
 /// Runs a plan.
 ///
 /// # Errors
@@ -613,6 +632,11 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             && plan.mode != Mode::Deaths
             && plan.planted.is_none_or(Planted::needs_fronts);
 
+        if has_flash(plan, &options) {
+            options.class = Some(cluster::config::Class::Ssd);
+            options.disk = options.disk.erratic();
+        }
+
         if plan
             .planted
             .is_none_or(|bug| bug == Planted::ForgottenStandIns)
@@ -655,6 +679,12 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         // the same.
         result.map_err(|what| format!("{}\ntrace {trace:016x} after {time:?}", what.trim_end()))?;
         world.taps.lock().count(&mut world.coverage);
+        for node in world.up() {
+            world.count_overlaps(node);
+        }
+        if options.class.is_some() && plan.mode == Mode::Concurrent {
+            world.cover("busy run on flash");
+        }
         Ok(Report {
             trace,
             time,

@@ -2,7 +2,7 @@
 
 use super::clocks::WallClock;
 use cluster::BoxFuture;
-use cluster::config::Level;
+use cluster::config::{Class, Level};
 use cluster::testing::Rng;
 use parking_lot::Mutex;
 use sld::absence::{GrantStore, MemoryGrants};
@@ -14,6 +14,8 @@ pub(super) struct SimHost {
     pub wall: WallClock,
     /// The feature level of the installed program.
     pub level: Mutex<Level>,
+    /// What the kernel says of the machine's disks.
+    pub class: Mutex<Option<Class>>,
     /// The number of times that the machine has lost power.
     pub boots: Mutex<u64>,
     /// A power failure empties it.
@@ -29,6 +31,7 @@ impl SimHost {
         SimHost {
             wall,
             level,
+            class: Mutex::default(),
             boots: Mutex::default(),
             grants: Mutex::default(),
             rng: rng.into(),
@@ -79,6 +82,10 @@ impl node::Host for SimHost {
 
     fn level(&self) -> Level {
         *self.level.lock()
+    }
+
+    fn guess_class(&self, _path: &str) -> BoxFuture<'static, Option<Class>> {
+        Box::pin(std::future::ready(*self.class.lock()))
     }
 
     fn boot(&self) -> u64 {

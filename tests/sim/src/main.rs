@@ -213,6 +213,11 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
         return false;
     }
 
+    if seeds > 1 && count("busy run on flash") > 0 && count("overlapping append") == 0 {
+        println!("FAILED: the disks of the class ssd must have overlapped some appends");
+        return false;
+    }
+
     // A node that always drops everything breaks no rule of safety.
     if args.mode == Some(Mode::Absences)
         && seeds > 1

@@ -564,7 +564,9 @@ impl World {
     pub(super) async fn machine(&mut self, id: NodeId) -> Result<Machine, String> {
         let bay = Arc::new(Bay::default());
         bay.put(self.new_device().await?);
-        Ok(Machine::new(id, bay, &mut self.rng))
+        let machine = Machine::new(id, bay, &mut self.rng);
+        *machine.host.class.lock() = self.class;
+        Ok(machine)
     }
 
     pub(super) fn new_uuid(&mut self) -> [u8; 16] {

@@ -21,7 +21,7 @@ use super::stack::{Stack, StackOptions};
 use super::system_disks::{Sickness, SystemDisk};
 use super::taps::Taps;
 use cluster::Timing;
-use cluster::config::{Applied, Command, Level, MemberState};
+use cluster::config::{Applied, Class, Command, Level, MemberState};
 use cluster::member_list::MemberList;
 use cluster::testing::{NetOptions, PowerSwitch, Rng, SimNet};
 use cluster::{
@@ -61,6 +61,8 @@ pub struct WorldOptions {
     pub disk: DiskOptions,
     /// The chance that a new disk is a rotating one, in percent.
     pub rotating_percent: u64,
+    /// The class that each new disk gets.
+    pub class: Option<Class>,
     /// Whether each new disk has a front on an SSD.
     pub has_fronts: bool,
     /// Whether half of these fronts move after each start of their node.
@@ -104,6 +106,7 @@ impl WorldOptions {
                 ..DiskOptions::default()
             },
             rotating_percent: 0,
+            class: None,
             has_fronts: false,
             moves_fronts: true,
             planted: None,
@@ -170,6 +173,7 @@ pub struct World {
     pub(super) enlargements: u32,
     disk: DiskOptions,
     rotating_percent: u64,
+    pub(super) class: Option<Class>,
     has_fronts: bool,
     moves_fronts: bool,
     /// Whether the faults include changes of classes.
@@ -243,6 +247,7 @@ impl World {
             enlargements: 0,
             disk: options.disk.clone(),
             rotating_percent: options.rotating_percent,
+            class: options.class,
             has_fronts: options.has_fronts,
             // A front that moves would hide which half has lost the writes of a planted bug.
             moves_fronts: options.moves_fronts && options.planted.is_none(),
@@ -430,6 +435,13 @@ impl World {
     /// Counts an event.
     pub fn cover(&mut self, what: &'static str) {
         *self.coverage.entry(what).or_default() += 1;
+    }
+
+    /// Counts the overlapping appends of a process that ends.
+    pub(super) fn count_overlaps(&mut self, node: usize) {
+        let mirror = self.stack(node).map(Stack::mirror);
+        let overlaps = mirror.map_or(0, |mirror| mirror.overlapping_appends());
+        *self.coverage.entry("overlapping append").or_default() += overlaps;
     }
 
     /// Number of nodes.
@@ -765,6 +777,12 @@ impl World {
 
     fn end(&mut self, node: usize, silently: bool) {
         self.last_known = self.newest();
+        self.count_overlaps(node);
+        let mirror = self.stack(node).map(Stack::mirror);
+        if mirror.is_some_and(|mirror| mirror.is_overlapping()) {
+            self.cover("crash amid overlapping appends");
+        }
+
         let process = self.nodes[node].process.take();
         if silently {
             self.net.vanish(self.id(node));
