@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - One write commits the change. That is the inode's, or else the overwrite of the first changed
-//!   block. A crash before such an overwrite leaves the old attributes, and a wrong count of blocks.
+//!   block. A crash before such an overwrite leaves the old attributes, and a wrong block count.
 //! - The chain gets another first block before any later one changes, because a comparison of two
 //!   snapshots looks only at that pointer.
 //! - The flags and the mode change in the same write as the attributes that they stand for.
