@@ -6,6 +6,7 @@
 //!
 //! Excludes: the snapshot point (`sld`), and how a commit keeps old blocks (`store::keep`).
 
+mod directories;
 mod expire;
 mod lapses;
 mod scan;
@@ -30,7 +31,7 @@ use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The name under which the root shows the snapshots.
+/// The name under which the root, or an exposed directory, shows the snapshots.
 pub const DIRECTORY: &str = ".snapshots";
 /// Why nobody can take, compare or restore a snapshot just after a revert.
 pub const AWAITS_REPAIR: &str = "the file system has reverted, and its repair must end first";

@@ -11,8 +11,8 @@
 //! later mirrors       slot     1    mirror ...............     index + hash of the bits above
 //! ```
 //!
-//! No number of the first row has bit 53 or 54. Together with the top byte, these are left for the
-//! `.snapshots` of single directories, each of which needs its own numbers for old directories.
+//! The `.snapshots` of a single directory needs its own numbers for old directories. A mount takes
+//! them from [`ANCHORED_KEYS`]. Their portable numbers have the slot 255 and bit 44.
 //!
 //! Invariants:
 //! - A number depends only on the key and the [`Numbering`], so all nodes agree.
@@ -22,6 +22,7 @@
 //! Excludes: which numbering a file system has (`config`).
 
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 const INDEX_BITS: u32 = 32;
 /// The position of the slot in a key.
@@ -38,11 +39,22 @@ const GOLDEN: u32 = 0x9e37_79b9;
 
 /// The mirrors below this one leave space for a slot in a double.
 pub const FIRST_FAR_MIRROR: u32 = 1 << (NEAR_SLOT_SHIFT - INDEX_BITS);
-/// The key of `.snapshots`. No snapshot has this slot. Higher keys belong to no file, and are their
-/// own numbers.
+/// The key of `.snapshots`. No snapshot has this slot. Higher keys belong to no file, and all but
+/// [`ANCHORED_KEYS`] are their own numbers.
 pub const SNAPSHOT_DIR_KEY: u64 = key_in(u8::MAX, false, 1);
+/// The number of bits that tell the [`ANCHORED_KEYS`] apart.
+pub const ANCHORED_BITS: u32 = NEAR_SLOT_SHIFT - 1;
+/// The keys of the directories in the `.snapshots` of single directories.
+pub const ANCHORED_KEYS: Range<u64> = anchored_from(key_in(u8::MAX, false, MARK >> 1));
+/// Their portable numbers.
+const ANCHORED_NUMBERS: Range<u64> =
+    anchored_from((u8::MAX as u64) << NEAR_SLOT_SHIFT | 1 << ANCHORED_BITS);
 /// The key of a number that no inode can have. It belongs to no snapshot either.
 const NO_KEY: u64 = key_in(u8::MAX, false, 0);
+
+const fn anchored_from(first: u64) -> Range<u64> {
+    first..first + (1 << ANCHORED_BITS)
+}
 
 /// The key of an inode in a slot. A mark gives it a portable number in a `Mixed` file system.
 #[must_use]
@@ -78,6 +90,10 @@ impl Numbering {
     /// The number that programs and the kernel have for a key.
     #[must_use]
     pub fn number(self, key: u64) -> u64 {
+        if self == Numbering::Portable && ANCHORED_KEYS.contains(&key) {
+            return key - ANCHORED_KEYS.start + ANCHORED_NUMBERS.start;
+        }
+
         let (slot, is_marked, block) = split_key(key);
         let is_far = block >> NEAR_SLOT_SHIFT != 0;
         let is_portable = match self {
@@ -101,6 +117,10 @@ impl Numbering {
     /// that is none. That gets a key without a file.
     #[must_use]
     pub fn key(self, number: u64) -> u64 {
+        if self == Numbering::Portable && ANCHORED_NUMBERS.contains(&number) {
+            return number - ANCHORED_NUMBERS.start + ANCHORED_KEYS.start;
+        }
+
         let looks_portable = match self {
             Numbering::Plain => false,
             Numbering::Mixed => {
@@ -164,7 +184,9 @@ mod tests {
 
     /// The keys that every mount has beside those of files.
     fn special_keys() -> Vec<u64> {
-        vec![0, 1, SNAPSHOT_DIR_KEY, SNAPSHOT_DIR_KEY + 1, u64::MAX]
+        let mut keys = vec![0, 1, SNAPSHOT_DIR_KEY, SNAPSHOT_DIR_KEY + 1, u64::MAX];
+        keys.extend([ANCHORED_KEYS.start, ANCHORED_KEYS.end - 1]);
+        keys
     }
 
     #[test]
@@ -201,7 +223,7 @@ mod tests {
     #[test]
     fn portable_numbers_fit_a_double() {
         let mut all = keys(&[0, 1, 128, 254], false, &NEAR);
-        all.push(SNAPSHOT_DIR_KEY);
+        all.extend([SNAPSHOT_DIR_KEY, ANCHORED_KEYS.start, ANCHORED_KEYS.end - 1]);
         for key in all {
             assert!(Numbering::Portable.number(key) < 1 << 53);
         }

@@ -134,6 +134,10 @@ pub enum RetentionCommand {
     /// Like `Schedule` or `SetScopedSchedule`, but refused if the schedule has changed since its
     /// command has read it. It needs [`Level::GUARDS`].
     EditSchedule(Box<ScheduleEdit>),
+    /// Gives a directory a `.snapshots` of its own. It needs [`Level::GUARDS`].
+    Expose(super::DirectoryId),
+    /// Takes that away from some directories. It waits for [`Level::GUARDS`].
+    Conceal(VecSet<super::DirectoryId>),
 }
 
 impl Retention {
@@ -341,6 +345,10 @@ impl Config {
                     .retain(|(number, held_by)| held_by != tag || !numbers.contains(number));
             }
             RetentionCommand::EditSchedule(edit) => self.edit_schedule(fs, edit)?,
+            RetentionCommand::Expose(directory) => self.expose(fs, *directory)?,
+            RetentionCommand::Conceal(directories) => {
+                all.exposed.retain(|own| !directories.contains(own));
+            }
             RetentionCommand::Restore(command) => self.change_restores(fs, command)?,
             RetentionCommand::Work(life, holds) => {
                 own.work.insert(*life, holds.clone());

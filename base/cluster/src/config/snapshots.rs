@@ -265,6 +265,9 @@ pub struct Snapshots {
     /// The numbers of its inodes, live and in snapshots. They have a section of their own.
     #[serde(skip)]
     pub inode_numbers: super::InodeNumbers,
+    /// The directories with a `.snapshots` of their own. They have a section of their own.
+    #[serde(skip)]
+    pub exposed: VecSet<super::DirectoryId>,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.

@@ -42,6 +42,7 @@ const KEPT_COPIES: u32 = 54;
 const MAPS: u32 = 60;
 const CONFIG_SPACE: u32 = 61;
 const UNPROMISED_TRIMS: u32 = 62;
+const EXPOSED: u32 = 67;
 
 /// Decodes the next value, and advances `rest`.
 pub(super) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -177,6 +178,12 @@ impl Config {
             tagged.insert(INODE_NUMBERS, postcard::to_vec(&numbers)?);
         }
 
+        let exposed = self.snapshots.iter().map(|(fs, own)| (fs, &own.exposed));
+        let exposed = Vec::from_iter(exposed.filter(|(_, own)| !own.is_empty()));
+        if !exposed.is_empty() {
+            tagged.insert(EXPOSED, postcard::to_vec(&exposed)?);
+        }
+
         let places = self
             .snapshots
             .iter()
@@ -266,6 +273,11 @@ impl Config {
             INODE_NUMBERS => {
                 for (fs, numbers) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
                     self.snapshots.entry(fs).or_default().inode_numbers = numbers;
+                }
+            }
+            EXPOSED => {
+                for (fs, exposed) in postcard::from_bytes::<Vec<(FsId, _)>>(section)? {
+                    self.snapshots.entry(fs).or_default().exposed = exposed;
                 }
             }
             TARGET_PLACES => {

@@ -13,6 +13,7 @@
 //!
 //! Excludes: what the next daemon concludes from the facts (`outlive::inherited`).
 
+mod anchored;
 pub(crate) mod handle_bits;
 mod mirrored;
 mod names;
@@ -20,6 +21,7 @@ mod numbers;
 pub(crate) mod slots;
 mod values;
 
+pub(crate) use anchored::Anchored;
 pub(crate) use mirrored::Mirrored;
 pub(crate) use names::CachedName;
 pub(crate) use numbers::Numbers;
@@ -238,7 +240,7 @@ const KNOWN: u64 = 9;
 const KIND_MASK: u64 = 0xff;
 
 /// The kinds of facts. Other versions of the daemon read these numbers, so none may change. `KNOWN`
-/// and the slots of `names` have numbers in the gaps.
+/// and the slots of `names` and `anchored` have numbers in the gaps.
 mod kind {
     /// The greeting of a mount that no daemon serves any more. See `MountState::check_age`.
     pub(super) const GREETED_BEFORE_1_0: u64 = 1;

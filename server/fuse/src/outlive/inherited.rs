@@ -202,6 +202,7 @@ impl Context {
             }
         }
 
+        self.anchored_nodes.revive(|node| self.cache.contains(node));
         self.revive_kept(&inherited.facts);
         self.revive_writers(&inherited.facts, inherited.epoch);
         self.restore_unguarded(&inherited.facts);

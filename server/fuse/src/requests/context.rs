@@ -11,7 +11,7 @@ use super::locks::limit::LockLimit;
 use super::names::moved_directories::Displaced;
 use super::names::rename_race::Renames;
 use super::names::vanished::Vanished;
-use super::past::Ahead;
+use super::past::{Ahead, AnchoredNodes};
 use super::sharing::{Adoptions, Followed, OnRefusal, SharesMappings, Unguarded, WithoutWriters};
 use super::stops::Stops;
 use super::threads::linger::Linger;
@@ -108,6 +108,7 @@ pub(crate) struct Mount {
     /// Whether the mount has the option `dirsync`.
     pub(crate) is_dirsync: Arc<AtomicBool>,
     pub(crate) ahead: Arc<Ahead>,
+    pub(crate) anchored_nodes: AnchoredNodes,
     /// Notifies other nodes of changes that their kernels would not ask about.
     pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) owner_notices: OwnerNotices,

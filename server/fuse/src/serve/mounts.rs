@@ -19,6 +19,7 @@ use crate::requests::data::file_ends::FileEnds;
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::locks::directories::Directories;
 use crate::requests::locks::limit::LockLimit;
+use crate::requests::past::AnchoredNodes;
 use crate::requests::sharing::Unguarded;
 use crate::requests::translate::Identity;
 use crate::requests::upcalls::{MountList, MountUpcalls, SiblingMounts};
@@ -98,6 +99,7 @@ impl Mounts {
             abilities: OnceLock::new(),
             mappings: Mappings::new(options.mount_state.clone()),
             handles: Handles::new(options.mount_state.clone()),
+            anchored_nodes: AnchoredNodes::new(&options.mount_state),
             mount_state: options.mount_state,
             on_loss: self.losses.clone(),
             stops: Default::default(),

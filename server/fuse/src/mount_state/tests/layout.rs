@@ -273,6 +273,16 @@ fn the_mount_state_keeps_its_words() {
     let slots = slots_after(|state| _ = state.note_name(&cached));
     lines.push(format!("cached name = {slots:x?}"));
 
+    let anchored = Anchored {
+        anchor: cluster::config::DirectoryId {
+            ino: 0xa2,
+            generation: 0xa3,
+        },
+        old: Some((SnapshotPoint(0xa4), Ino(0xa5))),
+    };
+    let slots = slots_after(|state| _ = state.note_anchored(0xa1, anchored));
+    lines.push(format!("anchored node = {slots:x?}"));
+
     let state = MountState::create().unwrap();
     state.note_name(&cached);
     state.note_epoch(Epoch(0xa1));

@@ -4,7 +4,7 @@
 //! (`ops::Flags`).
 
 use crate::caller::{Rights, permissions};
-use crate::kernel::snapshot_nodes::SNAPSHOT_DIR;
+use crate::kernel::snapshot_nodes::is_snapshot_dir;
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
@@ -114,7 +114,7 @@ impl Fuse {
                 reply.ioctl(0, &(handle.0 as u32).to_ne_bytes())
             }
             Ok(Command::Set(_)) if self.context.is_past(ino) => reply.error(Errno::EROFS),
-            Ok(Command::Get(form)) if ino == SNAPSHOT_DIR => {
+            Ok(Command::Get(form)) if is_snapshot_dir(ino) => {
                 reply.ioctl(0, &form.encode(Flags::default()))
             }
             Ok(command) => self.control(request, (ino, handle), command, reply),

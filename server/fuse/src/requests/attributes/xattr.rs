@@ -2,7 +2,7 @@
 
 use crate::caller::{Thread, permissions};
 use crate::kernel::cached::{Changing, Reach};
-use crate::kernel::snapshot_nodes::SNAPSHOT_DIR;
+use crate::kernel::snapshot_nodes::is_snapshot_dir;
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
@@ -47,7 +47,7 @@ impl Fuse {
         size: u32,
         reply: ReplyXattr,
     ) {
-        if ino == SNAPSHOT_DIR {
+        if is_snapshot_dir(ino) {
             return reply.error(errno(&FsError::NoData));
         }
 
@@ -75,7 +75,7 @@ impl Fuse {
     }
 
     pub(crate) fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        if ino == SNAPSHOT_DIR {
+        if is_snapshot_dir(ino) {
             return sized(Ok(Vec::new()), size, reply);
         }
 

@@ -6,6 +6,7 @@ use super::publish::Occasion;
 use crate::kernel::cached::ReplyKind;
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
+use crate::requests::past::is_name_of_snapshot_dir;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::errno;
 use fs::{FsError, Ino, meters};
@@ -77,8 +78,8 @@ impl Fuse {
                     };
                     cx.entry(named, Ok(found), reply).await;
                 }
-                Err(FsError::NotFound) if cx.is_place_of_snapshot_dir(parent, &name) => {
-                    Box::pin(cx.find_snapshot_dir(start, reply)).await
+                Err(FsError::NotFound) if is_name_of_snapshot_dir(&name) => {
+                    Box::pin(cx.find_snapshot_dir(start, parent, reply)).await
                 }
                 Err(FsError::NotFound) => cx.missing(start, parent, &name, reply),
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The
@@ -122,6 +123,8 @@ impl Context {
         self.cache.forget(node, lookups);
         if !self.cache.contains(node) {
             self.echoes.forget(node);
+            self.anchored_nodes
+                .forget(INodeNo(node), || self.cache.contains(node));
             self.fs.forgotten(self.id, Ino(node));
         }
     }

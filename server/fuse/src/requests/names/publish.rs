@@ -10,6 +10,7 @@ use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::hashed_name::HashedName;
 use crate::kernel::names::{LIFETIME_MAX, Target};
 use crate::requests::context::Context;
+use crate::requests::past::is_name_of_snapshot_dir;
 use crate::requests::translate::errno;
 use crate::requests::upcalls::MountUpcalls;
 use fs::{Attributes, FileKind, FsError};
@@ -224,7 +225,9 @@ impl Context {
         name: &[u8],
         reply: EntryReply,
     ) {
-        let lease = if self.caches_missing(start, parent, name) {
+        // A snapshot directory appears without any change of its parent.
+        let may_appear = is_name_of_snapshot_dir(name);
+        let lease = if !may_appear && self.caches_missing(start, parent, name) {
             self.lease()
         } else {
             Duration::ZERO

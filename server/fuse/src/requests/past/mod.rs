@@ -9,10 +9,13 @@
 //! Excludes: the requests that would change a snapshot (`serve::route`).
 
 mod ahead;
+mod anchors;
 mod site;
 mod snapshot_dir;
 
 pub(crate) use ahead::Ahead;
+pub(crate) use anchors::AnchoredNodes;
+pub(crate) use snapshot_dir::is_name_of_snapshot_dir;
 
 use super::context::Context;
 use super::handler::Fuse;
@@ -20,7 +23,7 @@ use super::names::entry_reply::EntryReply;
 use super::privileges::refuse_privileged_program;
 use super::threads::drive::{OnKill, operation};
 use crate::kernel::cached::Moment;
-use crate::kernel::snapshot_nodes::SNAPSHOT_DIR;
+use crate::kernel::snapshot_nodes::is_snapshot_dir;
 use crate::mount::TRANSFER_MAX;
 use crate::requests::counting::Effort;
 use fs::ops::Detail;
@@ -54,8 +57,9 @@ impl Fuse {
         let name = name.as_bytes().to_vec();
         let reply = EntryReply::new(reply, request.pid());
         operation!(self, request, LOOKUP, |cx, start, thread| {
-            if dir == SNAPSHOT_DIR {
-                return cx.look_in_snapshot_dir(start, thread, &name, reply).await;
+            if is_snapshot_dir(dir) {
+                let place = (dir, &name[..]);
+                return cx.look_in_snapshot_dir(start, thread, place, reply).await;
             }
             match cx.find_past(dir, &name).await {
                 Ok(found) => cx.enter(start, found, reply),
@@ -77,7 +81,7 @@ impl Fuse {
         if flags.acc_mode() != OpenAccMode::O_RDONLY {
             return reply.error(Errno::EROFS);
         }
-        if node == SNAPSHOT_DIR {
+        if is_snapshot_dir(node) {
             return reply.opened(FileHandle(0), FopenFlags::empty());
         }
 
@@ -213,8 +217,8 @@ impl Context {
         node: INodeNo,
         handle: Option<FileHandle>,
     ) -> Result<(Duration, FileAttr)> {
-        if node == SNAPSHOT_DIR {
-            let snapshot_dir = self.snapshot_dir();
+        if is_snapshot_dir(node) {
+            let snapshot_dir = self.snapshot_dir(self.anchor_of(node)?);
             return Ok((snapshot_dir.lifetime, snapshot_dir.attributes));
         }
         let site = self.site(node, handle)?;
@@ -228,7 +232,7 @@ impl Context {
     async fn find_past(&self, dir: INodeNo, name: &[u8]) -> Result<Shown> {
         let site = self.site(dir, None)?;
         if name == b".." && self.is_in_snapshot_dir(&site) {
-            return Ok(self.snapshot_dir());
+            return Ok(self.snapshot_dir(site.anchor));
         }
         Ok(self.show(&site, &site.view.lookup(site.ino, name).await?))
     }
@@ -240,8 +244,9 @@ impl Context {
         detail: Detail,
         sink: Sink<'_>,
     ) -> Result<()> {
-        if node == SNAPSHOT_DIR {
-            self.list_snapshot_dir(offset, detail, sink).await;
+        if is_snapshot_dir(node) {
+            let anchor = self.anchor_of(node)?;
+            self.list_snapshot_dir(anchor, offset, detail, sink).await;
             return Ok(());
         }
 
@@ -249,13 +254,13 @@ impl Context {
         site.view.check_complete(site.ino).await?;
         let mut pass_on = |entry: DirEntry| match &entry.attributes {
             _ if entry.name == ".." && self.is_in_snapshot_dir(&site) => {
-                sink(&entry, self.snapshot_dir())
+                sink(&entry, self.snapshot_dir(site.anchor))
             }
             Some(found) if entry.ino != self.fs.root() => sink(&entry, self.show(&site, found)),
-            _ => sink(
-                &entry,
-                self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind),
-            ),
+            _ => {
+                let number = self.past_number(&site, entry.ino, entry.kind);
+                sink(&entry, self.stand_in(site.number, number, entry.kind))
+            }
         };
 
         site.view
@@ -265,7 +270,8 @@ impl Context {
 
     /// Whether a site is a directory directly in `.snapshots`.
     fn is_in_snapshot_dir(&self, site: &Site) -> bool {
-        self.pinned.is_none() && site.ino == self.fs.root()
+        let top = site.anchor.map_or(self.fs.root(), |anchor| Ino(anchor.ino));
+        self.pinned.is_none() && site.ino == top
     }
 
     /// Replies to a look-up with an inode.

@@ -8,10 +8,11 @@
 
 use crate::kernel::cached::{Answer, Moment};
 use crate::kernel::snapshot_nodes::{SnapshotSlot, node_in, split};
+use crate::mount_state::Anchored;
 use crate::requests::context::Context;
 use crate::requests::translate::errno;
 use cluster::Epoch;
-use cluster::config::{Revert, Snapshot, SnapshotPoint, Snapshots};
+use cluster::config::{DirectoryId, Revert, Snapshot, SnapshotPoint, Snapshots};
 use cluster::numbering::Numbering;
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
 use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
@@ -42,9 +43,18 @@ pub(super) struct Site {
     pub(super) revert: Revert,
     pub(super) slot: SnapshotSlot,
     pub(super) ino: Ino,
+    /// For a directory below the `.snapshots` of an anchor, that anchor.
+    pub(super) anchor: Option<DirectoryId>,
 }
 
 impl Site {
+    /// The meaning of the anchored node that an inode here needs, if any.
+    fn anchored(&self, ino: Ino, kind: FileKind) -> Option<Anchored> {
+        let anchor = self.anchor.filter(|_| kind == FileKind::Directory)?;
+        let old = Some((self.number, ino));
+        Some(Anchored { anchor, old })
+    }
+
     pub(super) fn handle(&self, now: Epoch) -> FileHandle {
         FileHandle(now.0 << NUMBER_BITS | u64::from(self.number.0))
     }
@@ -57,6 +67,8 @@ pub(crate) struct Shown {
     pub(super) lifetime: Duration,
     pub(super) generation: Generation,
     pub(super) snapshot: SnapshotPoint,
+    /// The meaning of an anchored node. A stand-in has none until a look-up confirms it.
+    pub(super) anchored: Option<Anchored>,
 }
 
 impl Context {
@@ -127,6 +139,7 @@ impl Context {
             number: snapshot.number,
             slot: self.slot_of(snapshot),
             ino: self.fs.root(),
+            anchor: None,
         }
     }
 
@@ -144,6 +157,15 @@ impl Context {
             return Err(FsError::Stale);
         }
 
+        if let Some(Anchored { anchor, old }) = self.anchored(node)? {
+            let (_, ino) = old.ok_or(FsError::Stale)?;
+            let anchor = Some(anchor);
+            return Ok(Site {
+                ino,
+                anchor,
+                ..root
+            });
+        }
         Ok(if self.identity.is_root(node) {
             root
         } else {
@@ -183,9 +205,11 @@ impl Context {
     }
 
     /// The number that programs see for an inode in a site's snapshot.
-    pub(super) fn past_number(&self, site: &Site, ino: Ino) -> INodeNo {
+    pub(super) fn past_number(&self, site: &Site, ino: Ino, kind: FileKind) -> INodeNo {
         if self.pinned.is_some() {
             self.identity.shown(ino)
+        } else if let Some(anchored) = site.anchored(ino, kind) {
+            self.identity.number(self.anchored_nodes.node_of(anchored))
         } else {
             self.identity.number(node_in(site.slot, ino))
         }
@@ -193,7 +217,7 @@ impl Context {
 
     pub(super) fn past_attributes(&self, site: &Site, found: &Attributes) -> FileAttr {
         let shown = FileAttr {
-            ino: self.past_number(site, found.ino),
+            ino: self.past_number(site, found.ino, found.kind),
             ..self.identity.attributes(found)
         };
         // A mount of one snapshot has the options that its administrator has chosen for it.
@@ -214,6 +238,7 @@ impl Context {
                 lifetime,
                 generation: Generation(0),
                 snapshot: site.number,
+                anchored: None,
             };
         }
 
@@ -222,6 +247,7 @@ impl Context {
             lifetime,
             generation: generation_in(site.number, site.revert, found.kind),
             snapshot: site.number,
+            anchored: site.anchored(found.ino, found.kind),
         }
     }
 
@@ -242,6 +268,7 @@ impl Context {
             lifetime: Duration::ZERO,
             generation: generation_in(snapshot, self.fs.disk().last_revert(), kind),
             snapshot,
+            anchored: None,
         }
     }
 
@@ -255,7 +282,11 @@ impl Context {
                 ..Answer::default()
             };
             let node = self.identity.node_with(shown.attributes.ino);
-            self.cache.record(start, node.0, answer, Duration::ZERO);
+            let count = || _ = self.cache.record(start, node.0, answer, Duration::ZERO);
+            match shown.anchored {
+                Some(anchored) => self.anchored_nodes.add(node, anchored, count),
+                None => count(),
+            }
         }
     }
 }
