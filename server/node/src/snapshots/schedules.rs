@@ -365,15 +365,17 @@ impl SnapshotTopic {
         let scope = prepared.inspect_err(note_all_refused)?;
         self.note_refusal(id, paths, &unfit, why.as_ref());
 
-        // The name has the time and the beginnings of the volumes' names, so another schedule may
-        // have just used it.
-        let name_for_now = || schedule::name_for(&fit, self.base.date_s(), self.base.host.random());
+        // Another schedule may have just used this time, which is the whole name in the
+        // `.snapshots` of a directory above both.
+        let time = schedule::name_at(self.base.date_s());
         let config = self.base.config();
-        if config.snapshots_of(id).named(&name_for_now()).is_some() {
+        let has_time =
+            |other: &Snapshot| !other.scope.is_whole() && other.title.name.ends_with(&time);
+        if config.snapshots_of(id).shown().any(has_time) {
             sleep(NEW_NAME_AFTER).await;
         }
-        self.take_scoped(scope, name_for_now(), Origin::Schedule, None)
-            .await
+        let title = schedule::name_for(&fit, self.base.date_s(), self.base.host.random());
+        self.take_scoped(scope, title, Origin::Schedule, None).await
     }
 
     /// Takes a schedule's snapshot, for a new period or for the directories that have `returned`
