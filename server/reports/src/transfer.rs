@@ -44,6 +44,17 @@ pub enum TransferReport {
     Preview(Vec<String>),
     /// The epoch of a file system's last revert.
     LastRevert(cluster::Epoch),
+    /// The live directory at a path, if there is one.
+    Directory(Option<FoundDirectory>),
+}
+
+/// A live directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundDirectory {
+    /// The inode number that programs see, unless it is the root.
+    pub number: u64,
+    /// Its identity.
+    pub id: cluster::config::DirectoryId,
 }
 
 /// The plan or the result of a restore.

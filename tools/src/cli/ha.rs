@@ -121,8 +121,8 @@ pub(super) struct AddArgs {
     /// An address that moves with it, for IPv4 or IPv6. May be repeated
     #[arg(long, value_name = "ADDR[%IFACE]", value_delimiter = ',')]
     ip: Vec<Address>,
-    /// Its working directory, on a mount of this cluster. Only nodes that mount that file system
-    /// run it. Repeat it for further directories that it needs
+    /// Its working directory, as a path below a mount or as FS:/PATH. Only nodes that mount that
+    /// file system run it. Repeat it for further directories that it needs
     #[arg(long, value_name = "PATH")]
     dir: Vec<PathBuf>,
     /// A line for the shell, which succeeds while the service is healthy
@@ -264,19 +264,24 @@ fn pair(text: &str) -> Result<(String, String), String> {
         reports::size::refuse_plus(value)?;
     }
 
-    let is_path = key == "dir" && !value.is_empty();
-    Ok((
-        key.into(),
-        if is_path {
-            resolve(Path::new(value)).map_err(|failure| failure.message)?
-        } else {
-            value.into()
-        },
-    ))
+    Ok((key.into(), value.into()))
+}
+
+/// Resolves the directory among the pairs of `ha set`.
+fn resolve_pairs(
+    place: &DaemonChoice,
+    mut pairs: Vec<(String, String)>,
+) -> Outcome<Vec<(String, String)>> {
+    for (key, value) in &mut pairs {
+        if key == "dir" && !value.is_empty() {
+            *value = resolve(place, Path::new(value))?;
+        }
+    }
+    Ok(pairs)
 }
 
 impl AddArgs {
-    fn order(self) -> Outcome<Order> {
+    fn order(self, place: &DaemonChoice) -> Outcome<Order> {
         let AddArgs {
             name,
             care,
@@ -299,7 +304,7 @@ impl AddArgs {
 
         let mut dirs = dir
             .iter()
-            .map(|dir| resolve(dir))
+            .map(|dir| resolve(place, dir))
             .collect::<Outcome<Vec<_>>>()?
             .into_iter();
         let dir = dirs.next();
@@ -334,8 +339,9 @@ impl AddArgs {
 
 /// Makes a path absolute, and follows its links. The daemon looks for a path that only other nodes
 /// have.
-pub(super) fn resolve(dir: &Path) -> Outcome<String> {
-    let whole = dir.canonicalize().or_else(|_| std::path::absolute(dir));
+pub(super) fn resolve(place: &DaemonChoice, dir: &Path) -> Outcome<String> {
+    let dir = super::directories::on_this_machine(place, dir)?;
+    let whole = dir.canonicalize().or_else(|_| std::path::absolute(&dir));
     let text = whole
         .context(|| format!("cannot resolve the path {dir:?}"))?
         .into_os_string()
@@ -349,14 +355,14 @@ pub(super) fn resolve(dir: &Path) -> Outcome<String> {
 
 pub(super) fn run(place: &DaemonChoice, command: HaCommand) -> Outcome<u8> {
     let order = match command {
-        HaCommand::Add(args) => args.order()?,
+        HaCommand::Add(args) => args.order(place)?,
         HaCommand::Set {
             name,
             pairs,
             dry_run,
         } => Order::Set {
             name,
-            pairs,
+            pairs: resolve_pairs(place, pairs)?,
             dry_run,
         },
         HaCommand::Reload(Named { name }) => Order::Reload(name),

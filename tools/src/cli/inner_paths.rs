@@ -8,7 +8,7 @@ use fs::transfer::record::Path as Inner;
 use std::path::{Component, Path, PathBuf};
 
 /// A shell that has removed its own working directory still knows the path.
-fn absolute(path: &Path) -> Outcome<PathBuf> {
+pub(super) fn absolute(path: &Path) -> Outcome<PathBuf> {
     let remembered = || {
         std::env::var_os("PWD")
             .map(PathBuf::from)
@@ -54,17 +54,22 @@ pub(super) fn within(mounts: &[&Path], path: &Path) -> Outcome<Inner> {
     }
 }
 
-/// Like [`within`], for a path that reaches a mount through a link outside it.
-pub(super) fn through_link(mounts: &[&Path], path: &Path) -> Option<Inner> {
+/// The absolute path below a mount for a path that reaches that mount through a link outside it.
+pub(super) fn beyond_link(mounts: &[&Path], path: &Path) -> Option<PathBuf> {
     let full = absolute(path).ok()?;
     Vec::from_iter(full.ancestors())
         .into_iter()
         .rev()
         .find_map(|above| {
-            let inside =
-                below(mounts, &above.canonicalize().ok()?)?.join(full.strip_prefix(above).ok()?);
-            inner_path(&inside).ok()
+            let target = above.canonicalize().ok()?;
+            below(mounts, &target)?;
+            Some(target.join(full.strip_prefix(above).ok()?))
         })
+}
+
+/// Like [`within`], for such a path.
+pub(super) fn through_link(mounts: &[&Path], path: &Path) -> Option<Inner> {
+    inner_path(below(mounts, &beyond_link(mounts, path)?)?).ok()
 }
 
 /// The live path of a file that a user has found in a snapshot's directory.

@@ -3,10 +3,10 @@
 //!
 //! Invariant: a restricted login starts no shell, and chooses neither a directory nor the settings.
 
-use super::DaemonChoice;
 use super::receive::{self, ReceiveArgs};
 use super::restore::Site;
 use super::send::ask_text;
+use super::{DaemonChoice, directories};
 use clap::{Args, FromArgMatches};
 use daemon::control::transfer::Order;
 use failure::{Failure, Outcome, bail};
@@ -78,6 +78,8 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
 }
 
 pub(super) fn receive(place: &DaemonChoice, args: &ReceiveArgs) -> Outcome<u8> {
+    let mut args = args.clone();
+    args.dir = directories::on_this_machine(place, &args.dir)?;
     if args.login.restrict {
         return receive::run(
             place,
@@ -95,7 +97,7 @@ pub(super) fn receive(place: &DaemonChoice, args: &ReceiveArgs) -> Outcome<u8> {
         ask_text(&site.client, Order::Demote { fs: site.fs })?;
     }
 
-    receive::run(place, args)
+    receive::run(place, &args)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod cluster;
 mod compact;
 mod consent;
 mod debug;
+mod directories;
 mod doctor;
 mod du;
 mod events;

@@ -2,6 +2,7 @@
 
 use super::DaemonChoice;
 use super::cluster::{CHANGE, unexpected};
+use super::directories::{self, show_dir};
 use super::snapshot::ask;
 use crate::show::tables::Narrow;
 use crate::show::{json, table, table_with};
@@ -12,13 +13,11 @@ use daemon::mounts::table::mounted;
 use failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use nix::unistd::{Gid, Group, Uid, User};
 use reports::answer::Answer;
-use reports::names::show_name;
 use reports::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use reports::size::{Size, human, refuse_plus};
 use reports::status::SCHEMA_VERSION;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -70,7 +69,7 @@ pub(super) enum QuotaCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct Owner {
-    /// A directory, with a slash in its path; or the name of a file system
+    /// The name of a file system, or a directory: a path with a slash below a mount, or FS:/PATH
     #[arg(value_name = "FS|DIR")]
     target: PathBuf,
     /// This user, by name or number, in the whole file system
@@ -161,11 +160,6 @@ pub(super) struct Location {
     pub(super) is_in_snapshot: bool,
 }
 
-/// Any user can name a directory, so its control characters must not reach a terminal.
-pub(super) fn show_dir(dir: &Path) -> String {
-    show_name(dir.as_os_str().as_bytes())
-}
-
 impl Location {
     pub(super) fn of(dir: &Path) -> Outcome<Location> {
         let found = std::fs::metadata(dir).context(|| format!("cannot find {}", show_dir(dir)))?;
@@ -219,7 +213,18 @@ fn locate(dir: &Path) -> Outcome<(String, Subject)> {
 
 /// A word without a slash is a file system, so the working directory never changes what a command
 /// means.
-fn resolve(target: &Path) -> Outcome<(String, Subject)> {
+fn resolve(place: &DaemonChoice, target: &Path) -> Outcome<(String, Subject)> {
+    if directories::names_filesystem(target) {
+        let found = directories::find(&place.client()?, target)?;
+        let is_root = found.path.0.is_empty();
+        let subject = if is_root {
+            Subject::Root
+        } else {
+            Subject::Directory(found.number)
+        };
+        return Ok((found.fs, subject));
+    }
+
     match target.to_str() {
         Some(name) if !name.contains('/') && ![".", ".."].contains(&name) => {
             Ok((name.into(), Subject::Root))
@@ -228,9 +233,17 @@ fn resolve(target: &Path) -> Outcome<(String, Subject)> {
     }
 }
 
+/// The file system of a target. Ordinary users may not ask the daemon for a directory.
+fn filesystem_of(place: &DaemonChoice, target: &Path) -> Outcome<String> {
+    match directories::split(target)? {
+        Some((fs, _)) => Ok(fs),
+        None => Ok(resolve(place, target)?.0),
+    }
+}
+
 impl Owner {
-    fn resolve(&self) -> Outcome<(String, Subject)> {
-        let (fs, dir) = resolve(&self.target)?;
+    fn resolve(&self, place: &DaemonChoice) -> Outcome<(String, Subject)> {
+        let (fs, dir) = resolve(place, &self.target)?;
         let person = match *self {
             Owner { user: Some(_), .. }
             | Owner {
@@ -257,7 +270,7 @@ impl Owner {
 pub(super) fn run(place: &DaemonChoice, command: QuotaCommand) -> Outcome<u8> {
     let (fs, order) = match command {
         QuotaCommand::Set { owner, size, files } => {
-            let (fs, subject) = owner.resolve()?;
+            let (fs, subject) = owner.resolve(place)?;
             (
                 fs,
                 QuotaOrder::Set {
@@ -268,14 +281,14 @@ pub(super) fn run(place: &DaemonChoice, command: QuotaCommand) -> Outcome<u8> {
             )
         }
         QuotaCommand::Remove(owner) => owner
-            .resolve()
+            .resolve(place)
             .map(|(fs, subject)| (fs, QuotaOrder::Remove(subject)))?,
         QuotaCommand::List { target: None, json } => return list_all(place, json),
         QuotaCommand::List {
             target: Some(target),
             json: as_json,
         } => {
-            let list = list(place, resolve(&target)?.0, None)?;
+            let list = list(place, filesystem_of(place, &target)?, None)?;
             if as_json {
                 json(&list)?
             } else {
@@ -283,8 +296,8 @@ pub(super) fn run(place: &DaemonChoice, command: QuotaCommand) -> Outcome<u8> {
             }
             return Ok(0);
         }
-        QuotaCommand::Recount { target } => (resolve(&target)?.0, QuotaOrder::Recount),
-        QuotaCommand::Ack { target } => (resolve(&target)?.0, QuotaOrder::Acknowledge),
+        QuotaCommand::Recount { target } => (filesystem_of(place, &target)?, QuotaOrder::Recount),
+        QuotaCommand::Ack { target } => (filesystem_of(place, &target)?, QuotaOrder::Acknowledge),
     };
 
     match ask(place, Request::Quotas(fs, order))? {

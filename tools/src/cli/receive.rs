@@ -69,7 +69,8 @@ enum Expected {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct ReceiveArgs {
-    /// The directory, on any file system. The first stream needs an empty or a new one
+    /// The directory: a path on any file system, or FS:/PATH. The first stream needs an empty or a
+    /// new one
     pub(super) dir: PathBuf,
     /// Only print what the directory has received. A stream that has arrived gets its last step
     /// first

@@ -1,7 +1,8 @@
 //! `pulsar replicate`: keeps copies of file systems at other sites.
 
 use super::consent::Consent;
-use super::send::{ask, ask_text, inner_path};
+use super::directories::{self, Preference};
+use super::send::{ask, ask_text};
 use super::{DaemonChoice, Format, preview, role};
 use crate::show::json;
 
@@ -138,7 +139,8 @@ pub(super) struct Orders {
     /// The most bytes that a run sends in a second, or none
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
-    /// Copy only this directory, as a path from the root of the file system
+    /// Copy only this directory: a path from the root of the file system or below a mount, or
+    /// FS:/PATH
     #[arg(long, value_name = "PATH")]
     dir: Option<std::path::PathBuf>,
     /// Leave out a path like /scratch, or all names like '*.tmp'. Repeat the option for more
@@ -188,7 +190,7 @@ fn rate(text: &str) -> Result<u64, String> {
 }
 
 impl Orders {
-    fn order(self, start: Start, discards: bool) -> Outcome<Order> {
+    fn order(self, client: &Client, start: Start, discards: bool) -> Outcome<Order> {
         let Orders {
             fs,
             target,
@@ -204,14 +206,8 @@ impl Orders {
             reset,
         } = self;
 
-        let dir = match dir
-            .map(|dir| inner_path(&dir))
-            .transpose()?
-            .map(|dir| String::from_utf8(dir.0.to_vec()))
-        {
-            Some(Err(_)) => bail!("--dir must be UTF-8"),
-            dir => dir.and_then(Result::ok).map(|dir| format!("/{dir}")),
-        };
+        let dir = dir.map(|dir| directories::within(client, &fs, &dir, Preference::Root));
+        let dir = dir.map(|dir| directories::as_text(&dir?)).transpose()?;
 
         let target = target.to_string();
         let every_s = every.map(|every| every.as_secs());
@@ -527,21 +523,23 @@ pub(super) fn run(place: &DaemonChoice, command: ReplicateCommand) -> Outcome<u8
             orders,
             adopt: false,
             ..
-        } => orders.order(Start::Plain, false)?,
+        } => orders.order(&client, Start::Plain, false)?,
         ReplicateCommand::Add {
             orders,
             discard,
             consent,
             ..
         } => {
-            return tell_with_consent(&client, orders.order(Start::Adopt, discard)?, consent);
+            let order = orders.order(&client, Start::Adopt, discard)?;
+            return tell_with_consent(&client, order, consent);
         }
         ReplicateCommand::Reverse {
             orders,
             discard,
             consent,
         } => {
-            return tell_with_consent(&client, orders.order(Start::Reverse, discard)?, consent);
+            let order = orders.order(&client, Start::Reverse, discard)?;
+            return tell_with_consent(&client, order, consent);
         }
         ReplicateCommand::Promote { fs, consent } => {
             say!("{}", role::promote(place, &fs, consent)?);

@@ -11,6 +11,7 @@ pub(super) use unused::require_unused;
 
 use super::cluster::CHANGE;
 use super::consent::Consent;
+use super::directories::{self, Preference};
 use super::send::{ask, ask_text, inner_path};
 use super::{DaemonChoice, inner_paths, preview, snapshot_names};
 use crate::show::json;
@@ -52,8 +53,8 @@ pub(super) struct DiffArgs {
     from: Option<String>,
     /// The second snapshot [default: the present]
     to: Option<String>,
-    /// Compare only this directory, as a path below the mount point or from the root of the file
-    /// system
+    /// Compare only this directory: a path below a mount or from the root of the file system, or
+    /// FS:/PATH
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
     /// Print JSON
@@ -67,7 +68,7 @@ pub(super) struct RestoreArgs {
     fs: String,
     /// The snapshot to return to
     snapshot: Option<PathBuf>,
-    /// A file or directory, as a path below the mount point or from the root of the file system
+    /// A file or directory: a path below a mount or from the root of the file system, or FS:/PATH
     /// [default: all that the snapshot covers]
     path: Option<PathBuf>,
     /// Only show what would change
@@ -183,20 +184,10 @@ impl Site {
             return Ok(None);
         };
 
-        // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
         let client = place.client()?;
-        let full = mount
-            .root
-            .join(dir.strip_prefix(&mount.dir).unwrap_or(&dir));
-        let whole = mounts_of(&client)?
-            .into_iter()
-            .find(|whole| whole.device == device);
-        let Some((inside, fs)) = whole.and_then(|whole| {
-            Some((
-                full.strip_prefix(&whole.root).ok()?,
-                whole.name().to_owned(),
-            ))
-        }) else {
+        let mounts = directories::mounts(&client)?;
+        let is_it = |own: &&directories::Mount| own.device == device && own.dir == mount.dir;
+        let Some(own) = mounts.iter().rfind(is_it) else {
             let mount = mount.dir.display();
             bail!(
                 "another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG"
@@ -205,9 +196,9 @@ impl Site {
 
         Ok(Some(Site {
             client,
-            fs,
+            fs: own.fs.clone(),
             scope: Scope {
-                dir: inner_path(inside)?,
+                dir: own.inner(&dir)?,
                 only: None,
             },
         }))
@@ -497,23 +488,17 @@ pub(super) fn diff(
 ) -> Outcome<u8> {
     let (fs, from, to) = snapshot_names::sides(&fs, from, to)?;
     let client = place.client()?;
-    let dir = dir.unwrap_or_default();
-    let mounts = if dir.is_absolute() {
-        mounts_of(&client)?
-    } else {
-        Vec::new()
+    let dir = match dir {
+        Some(dir) if dir.is_absolute() => {
+            directories::within(&client, &fs, &dir, Preference::Mount)?
+        }
+        Some(dir) => directories::within(&client, &fs, &dir, Preference::Root)?,
+        None => Inner::default(),
     };
-    let inside = mounts
-        .iter()
-        .filter(|mount| mount.name() == fs)
-        .find_map(|mount| dir.strip_prefix(&mount.dir).ok());
     let site = Site {
         client,
         fs,
-        scope: Scope {
-            dir: inner_path(inside.unwrap_or(&dir))?,
-            only: None,
-        },
+        scope: Scope { dir, only: None },
     };
     let differences = site.diff((Some(from.clone()), to.clone()))?;
     let sides = Vec::from_iter([from].into_iter().chain(to));
@@ -627,24 +612,27 @@ fn locate(
     dirs: &[&Path],
     path: &Path,
 ) -> Outcome<(Inner, Scope)> {
-    let ask_daemon = |path| {
-        let path = inner_paths::live(path, snapshot);
-        let located = ask(
-            client,
-            Order::Locate {
-                fs: fs.into(),
-                snapshot: snapshot.into(),
-                path: path.clone(),
-            },
-        )?;
-        let scope =
-            expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => scope);
-        Ok((path, scope))
-    };
+    let located = directories::within(client, fs, path, Preference::Mount)?;
+    scope_of(client, fs, snapshot, located).or_else(|why| {
+        let linked = inner_paths::through_link(dirs, path);
+        match linked.filter(|_| !directories::names_filesystem(path)) {
+            Some(linked) => scope_of(client, fs, snapshot, linked),
+            None => Err(why),
+        }
+    })
+}
 
-    let linked = || inner_paths::through_link(dirs, path);
-    ask_daemon(inner_paths::within(dirs, path)?)
-        .or_else(|why| linked().map_or(Err(why), ask_daemon))
+/// The live path for a path inside the file system, and its scope.
+fn scope_of(client: &Client, fs: &str, snapshot: &str, path: Inner) -> Outcome<(Inner, Scope)> {
+    let path = inner_paths::live(path, snapshot);
+    let order = Order::Locate {
+        fs: fs.into(),
+        snapshot: snapshot.into(),
+        path: path.clone(),
+    };
+    let located = ask(client, order)?;
+    let scope = expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => scope);
+    Ok((path, scope))
 }
 
 fn result_as_json(path: &str, snapshot: &str, report: &RestoreReport) -> serde_json::Value {
@@ -727,22 +715,27 @@ fn targets(
     path: Option<PathBuf>,
     mounts: &[Mounted],
 ) -> Outcome<Vec<(Inner, Site)>> {
-    let mut dirs = Vec::from_iter(mounts.iter().map(|mount| mount.dir.as_path()));
-    let mut paths = Vec::from_iter(path);
-    if paths.is_empty() {
-        paths.extend(covered(place, fs, snapshot)?.into_iter().map(PathBuf::from));
+    let client = place.client()?;
+    let mut found = Vec::new();
+    if let Some(path) = path {
+        let dirs = Vec::from_iter(mounts.iter().map(|mount| mount.dir.as_path()));
+        found.push(locate(&client, fs, snapshot, &dirs, &path)?);
+    } else {
+        let mut paths = covered(place, fs, snapshot)?;
         warn_of_left_out(place, fs, &[snapshot.into()], b"/")?;
+        if paths.is_empty() {
+            paths.push("/".into());
+        }
         // These paths begin at the root of the file system, even if a mount has the same one.
-        dirs.clear();
-    }
-    if paths.is_empty() {
-        paths.push("/".into());
+        for path in paths {
+            let path = inner_path(Path::new(&path))?;
+            found.push(scope_of(&client, fs, snapshot, path)?);
+        }
     }
 
     let mut targets = Vec::new();
-    for path in paths {
+    for (located, scope) in found {
         let client = place.client()?;
-        let (located, scope) = locate(&client, fs, snapshot, &dirs, &path)?;
         let fs = fs.into();
         targets.push((located, Site { client, fs, scope }));
     }

@@ -1,5 +1,6 @@
 //! `pulsar send`, and the calls to the daemon that all commands about streams share.
 
+use super::directories::{self, Preference};
 use super::{DaemonChoice, snapshot_names};
 use crate::show::progress::Bar;
 use clap::Args;
@@ -29,7 +30,8 @@ pub(super) struct SendArgs {
     /// Send only the changes since this snapshot, which the receiver has
     #[arg(short = 'i', long, value_name = "SNAPSHOT")]
     from: Option<String>,
-    /// Send only this directory, as a path from the root of the file system
+    /// Send only this directory: a path from the root of the file system or below a mount, or
+    /// FS:/PATH
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
     /// Continue a stream at the position that 'pulsar receive --state' prints
@@ -145,7 +147,7 @@ pub(super) fn run(place: &DaemonChoice, args: SendArgs) -> Outcome<u8> {
         .map(|from| snapshot_names::within(&fs, &from))
         .transpose()?;
     let scope = dir
-        .map(|dir| inner_path(&dir))
+        .map(|dir| directories::within(&place.client()?, &fs, &dir, Preference::Root))
         .transpose()?
         .map(|dir| Scope { dir, only: None });
     let usage = |text: String| Failure::new(text).code(EXIT_USAGE);

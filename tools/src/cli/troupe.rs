@@ -110,7 +110,7 @@ pub(super) struct AddArgs {
     /// The user of the program [default: root]
     #[arg(long)]
     user: Option<String>,
-    /// Its working directory, on a mount of this cluster
+    /// Its working directory, as a path below a mount or as FS:/PATH
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
     /// A variable for the program. May be repeated
@@ -122,7 +122,7 @@ pub(super) struct AddArgs {
 }
 
 impl AddArgs {
-    fn order(self) -> Outcome<Order> {
+    fn order(self, place: &DaemonChoice) -> Outcome<Order> {
         let AddArgs {
             name,
             replicas,
@@ -141,7 +141,7 @@ impl AddArgs {
 
         let refuse = |why: String| Failure::new(format!("troupe {name}: {why}"));
         let password = password_args.hash(&name).map_err(refuse)?;
-        let dir = dir.as_deref().map(resolve).transpose()?;
+        let dir = dir.map(|dir| resolve(place, &dir)).transpose()?;
         let on = on.iter().map(|selector| selector.trim().into()).collect();
         let max_log = max_log.map(|Size(bytes)| bytes);
         let troupe = Some(TroupeSpec {
@@ -173,7 +173,7 @@ impl AddArgs {
 
 pub(super) fn run(place: &DaemonChoice, command: TroupeCommand) -> Outcome<u8> {
     match command {
-        TroupeCommand::Add(args) => ha::carry_out(place, args.order()?),
+        TroupeCommand::Add(args) => ha::carry_out(place, args.order(place)?),
         TroupeCommand::Call { name, id, line } => {
             call(place, name, id.map(OsString::into_vec), line.into_vec())
         }

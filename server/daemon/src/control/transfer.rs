@@ -190,6 +190,13 @@ pub enum Order {
         /// The snapshot's name.
         snapshot: String,
     },
+    /// Find a live directory, without following a link.
+    FindDirectory {
+        /// The file system.
+        fs: String,
+        /// The path within the file system.
+        path: Path,
+    },
 }
 
 /// The arguments of `pulsar replicate add`. An omitted option stays as it is.

@@ -384,6 +384,9 @@ impl Commands {
                 .require_unused(files)
                 .await
                 .map(|()| Answer::done("")),
+            Order::FindDirectory { fs, path } => report(TransferReport::Directory(
+                open(fs).await?.find_directory(path).await?,
+            )),
             Order::LastRevert { fs } => {
                 let revert = open(fs).await?.fs.disk().last_revert();
                 report(TransferReport::LastRevert(revert.epoch))

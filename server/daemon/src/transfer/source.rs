@@ -6,12 +6,12 @@ use cluster::config::{Origin, Snapshot, Work, is_within};
 use failure::{Context, Failure, Outcome, bail};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::{Difference, Request, Scope};
-use fs::{FileKind, FsError};
+use fs::{Attributes, FileKind, FsError};
 use reports::answer::Answer;
 use reports::names::show_path;
 use reports::rules::scope_paths::normal_paths;
 use reports::size::human;
-use reports::transfer::{Change, DifferenceLine};
+use reports::transfer::{Change, DifferenceLine, FoundDirectory};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite};
@@ -97,6 +97,20 @@ impl Opened {
         snapshot: Option<&Snapshot>,
         path: &Path,
     ) -> Outcome<Option<FileKind>> {
+        Ok(self.find(snapshot, path).await?.map(|found| found.kind))
+    }
+
+    /// The live directory at a path.
+    pub(super) async fn find_directory(&self, path: &Path) -> Outcome<Option<FoundDirectory>> {
+        let found = self.find(None, path).await?;
+        let directory = found.filter(|found| found.kind == FileKind::Directory);
+        Ok(directory.map(|found| FoundDirectory {
+            number: self.fs.number_of(found.ino),
+            id: found.directory_id(),
+        }))
+    }
+
+    async fn find(&self, snapshot: Option<&Snapshot>, path: &Path) -> Outcome<Option<Attributes>> {
         let found = match snapshot {
             Some(snapshot) => Box::pin(self.fs.as_of(snapshot).lookup_path(&path.0)).await,
             None => self.fs.lookup_path(&path.0).await,
@@ -104,7 +118,7 @@ impl Opened {
         match found {
             Err(FsError::NotFound | FsError::NotDirectory) => Ok(None),
             found => found
-                .map(|found| Some(found.kind))
+                .map(Some)
                 .context(|| format!("cannot find {} in {}", show_path(&path.0), self.name)),
         }
     }

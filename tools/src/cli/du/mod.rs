@@ -6,7 +6,8 @@
 mod walk;
 
 use super::DaemonChoice;
-use super::quota::{self, Location, show_dir};
+use super::directories::{self, show_dir};
+use super::quota::{self, Location};
 use crate::show::progress::Bar;
 use crate::show::terminal::Stream;
 use crate::show::{json, tables};
@@ -32,7 +33,7 @@ const PATHS_MAX: usize = 100;
 
 #[derive(Debug, Args)]
 pub(super) struct DuArgs {
-    /// A directory in a mount of Pulsar
+    /// A directory, as a path below a mount or as FS:/PATH
     dir: PathBuf,
     /// Scan the directory even if it has a quota, to list its largest subdirectories and owners
     #[arg(long)]
@@ -127,7 +128,8 @@ impl Observer for Reporter {
 }
 
 pub(super) fn run(place: &DaemonChoice, args: &DuArgs) -> Outcome<u8> {
-    let location = Location::of(&args.dir)?;
+    let dir = directories::on_this_machine(place, &args.dir)?;
+    let location = Location::of(&dir)?;
     let subject = location.subject;
     let mut quota = QuotaList {
         schema_version: SCHEMA_VERSION,
@@ -141,7 +143,7 @@ pub(super) fn run(place: &DaemonChoice, args: &DuArgs) -> Outcome<u8> {
     }
 
     let expected_files = quota.accounts.first().map_or(0, |account| account.files);
-    let scan = scan(args, expected_files)?;
+    let scan = scan(&dir, args, expected_files)?;
     let code = u8::from(!scan.is_complete);
     if !args.json {
         show_scan(&scan, &args.dir);
@@ -180,7 +182,7 @@ fn show_account(quota: &QuotaList, args: &DuArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-fn scan(args: &DuArgs, expected_files: u64) -> Outcome<Scan> {
+fn scan(dir: &Path, args: &DuArgs, expected_files: u64) -> Outcome<Scan> {
     // A deep tree can need a descriptor for each level. The walk reports it if they run out.
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
@@ -191,7 +193,7 @@ fn scan(args: &DuArgs, expected_files: u64) -> Outcome<Scan> {
         expected_files,
         scan: Scan::default(),
     };
-    let sums = walk::walk(&args.dir, &mut reporter).map_err(std::io::Error::from);
+    let sums = walk::walk(dir, &mut reporter).map_err(std::io::Error::from);
     reporter.bar.clear();
     let sums = sums.context(|| format!("cannot read {}", show_dir(&args.dir)))?;
 

@@ -4,6 +4,8 @@
 
 mod further;
 
+use super::directories;
+use super::quota::Location;
 use super::{DaemonChoice, volume};
 use crate::unit;
 use clap::Args;
@@ -148,10 +150,15 @@ fn refuse_dirsync(options: &MountOptions, advice: &str) -> Outcome<()> {
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
 pub(super) fn run_as_remote(place: &DaemonChoice, args: MountArgs) -> Outcome<u8> {
-    let name = format!(
-        "{SOURCE_PREFIX}{}",
-        args.name.strip_prefix(SOURCE_PREFIX).unwrap_or(&args.name)
-    );
+    // Only here is a path the user's own: mount(8) turns some names into paths.
+    let mut name = args.name.clone();
+    let path = Path::new(&args.name);
+    if name.contains('/') && !directories::names_filesystem(path) && Location::of(path).is_ok() {
+        name = directories::find(&place.client()?, path)?.source()?;
+    }
+
+    let name = name.strip_prefix(SOURCE_PREFIX).unwrap_or(&name);
+    let name = format!("{SOURCE_PREFIX}{name}");
     run(place, &MountArgs { name, ..args })
 }
 

@@ -1,7 +1,8 @@
 //! The option `--path`, which limits a snapshot or a schedule to some directories.
 
-use super::super::{DaemonChoice, inner_paths, restore};
-use failure::{EXIT_USAGE, Failure, Outcome};
+use super::super::DaemonChoice;
+use super::super::directories::{self, Preference};
+use failure::Outcome;
 use std::path::PathBuf;
 
 /// The directories that the user means, as paths from the root of the file system. None means the
@@ -11,17 +12,11 @@ pub(super) fn resolve(place: &DaemonChoice, fs: &str, paths: &[PathBuf]) -> Outc
         return Ok(Vec::new());
     }
 
-    let mut mounts = restore::mounts_of(&place.client()?)?;
-    mounts.retain(|mount| mount.name() == fs);
-    let dirs = Vec::from_iter(mounts.iter().map(|mount| mount.dir.as_path()));
+    let client = place.client()?;
     let mut inside = Vec::new();
     for path in paths {
-        let inner = inner_paths::within(&dirs, path)?;
-        let Ok(text) = str::from_utf8(&inner.0) else {
-            let text = format!("{} is not in UTF-8; rename it first", path.display());
-            return Err(Failure::new(text).code(EXIT_USAGE));
-        };
-        inside.push(text.to_owned());
+        let inner = directories::within(&client, fs, path, Preference::Mount)?;
+        inside.push(directories::as_text(&inner)?);
     }
     Ok(reports::rules::scope_paths::normal_paths(&inside))
 }

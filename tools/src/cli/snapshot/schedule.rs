@@ -20,8 +20,8 @@ use std::path::PathBuf;
 pub(in crate::cli) struct ScheduleArgs {
     /// Name of the file system
     fs: String,
-    /// Use a further schedule, whose snapshots cover only this directory. It needs a quota of its
-    /// own, and the option can be repeated
+    /// Use a further schedule, whose snapshots cover only this directory: a path below a mount, or
+    /// FS:/PATH. It needs a quota of its own, and the option can be repeated
     #[arg(long = "path", value_name = "DIR")]
     paths: Vec<PathBuf>,
     /// Keep a snapshot for each of the last N hours, or none with 0 [default: as before]

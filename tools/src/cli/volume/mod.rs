@@ -8,8 +8,8 @@ mod removed;
 
 pub(super) use driver::{disable, enable, unmount_unused};
 
-use super::DaemonChoice;
 use super::leave::confirm_deletion;
+use super::{DaemonChoice, directories};
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use daemon::settings::Settings;
@@ -44,14 +44,15 @@ pub(super) enum VolumeCommand {
     Create {
         #[command(flatten)]
         new: NewVolume,
-        /// Copy the files of this volume; NAME@SNAPSHOT copies an earlier state, and FS:/PATH any
-        /// directory
+        /// Copy the files of this volume; NAME@SNAPSHOT copies an earlier state, and /PATH or
+        /// FS:/PATH any directory
         #[arg(long, value_name = "SOURCE")]
         from: Option<String>,
     },
     /// Create a volume as a copy of another one, which may be in use
     Clone {
-        /// The volume to copy; NAME@SNAPSHOT copies an earlier state, and FS:/PATH any directory
+        /// The volume to copy; NAME@SNAPSHOT copies an earlier state, and /PATH or FS:/PATH any
+        /// directory
         source: String,
         #[command(flatten)]
         new: NewVolume,
@@ -380,8 +381,8 @@ pub(super) fn run(place: &DaemonChoice, command: VolumeCommand) -> Outcome<u8> {
     }
 
     match command {
-        VolumeCommand::Create { new, from } => create(volumes, &new, from.as_deref())?,
-        VolumeCommand::Clone { source, new } => create(volumes, &new, Some(&source))?,
+        VolumeCommand::Create { new, from } => create(place, volumes, &new, from.as_deref())?,
+        VolumeCommand::Clone { source, new } => create(place, volumes, &new, Some(&source))?,
         VolumeCommand::List(format) => list(volumes, format.json)?,
         VolumeCommand::Resize { volume, size } => resize(volumes, &volume.name(volumes)?, size)?,
         VolumeCommand::Restore {
@@ -461,9 +462,25 @@ pub(super) fn docker(place: &DaemonChoice, command: &DockerCommand) -> Outcome<u
     Ok(0)
 }
 
-fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()> {
+/// Reads the source of a copy, which may also be a path below a mount.
+fn source_of(place: &DaemonChoice, volumes: &Volumes, text: &str) -> Outcome<Handle> {
+    if !text.starts_with(['/', '.']) {
+        return resolve(volumes, text);
+    }
+    let directory = directories::find(&place.client()?, Path::new(text))?;
+    resolve(volumes, &directory.source()?)
+}
+
+fn create(
+    place: &DaemonChoice,
+    volumes: &Volumes,
+    new: &NewVolume,
+    from: Option<&str>,
+) -> Outcome<()> {
     let name = &new.name;
-    let from = from.map(|from| resolve(volumes, from)).transpose()?;
+    let from = from
+        .map(|from| source_of(place, volumes, from))
+        .transpose()?;
     let spec = Spec {
         size_bytes: new.size,
         is_exclusive: !new.shared,
