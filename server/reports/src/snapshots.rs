@@ -1,8 +1,8 @@
 //! The orders and the reports of `pulsar snapshot`.
 
 use cluster::config::{
-    Schedule, ScheduleEdit, ScopedSchedule, Snapshot, SnapshotPoint, SnapshotScope, Snapshots,
-    TimeOfDay,
+    DirectoryId, Schedule, ScheduleEdit, ScopedSchedule, Snapshot, SnapshotPoint, SnapshotScope,
+    Snapshots, TimeOfDay,
 };
 use cluster::{FsId, VecSet};
 use serde::{Deserialize, Serialize};
@@ -65,6 +65,12 @@ pub enum SnapshotOrder {
     /// Set a schedule, or pause one for some directories, unless it has changed since the client
     /// has read it.
     EditSchedule(ScheduleEdit),
+    /// Give a directory a `.snapshots` of its own.
+    Expose(DirectoryId),
+    /// Take that away.
+    Conceal(DirectoryId),
+    /// List the directories that have one. Each is a line of the answer.
+    ListExposed,
 }
 
 /// The snapshots of a file system.

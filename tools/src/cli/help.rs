@@ -274,6 +274,10 @@ const EXAMPLES: &[(&str, &str)] = &[
         "snapshot schedule data --at 02:30",
         "take the daily ones at night",
     ),
+    (
+        "snapshot expose data:/home",
+        "let users get old files from /home/.snapshots",
+    ),
     ("snapshot hold data@before-upgrade", "let nothing delete it"),
     (
         "snapshot diff data before-upgrade",

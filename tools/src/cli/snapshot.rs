@@ -1,5 +1,6 @@
 //! `pulsar snapshot`.
 
+mod expose;
 mod paths;
 mod schedule;
 
@@ -29,8 +30,8 @@ pub(super) enum SnapshotCommand {
         fs: String,
         /// Name of the snapshot [default: the time in UTC]
         name: Option<String>,
-        /// Cover only this directory, so that other files cost no space. It needs a quota of its
-        /// own, and the option can be repeated
+        /// Cover only this directory, so that other files cost no space: a path below a mount, or
+        /// FS:/PATH. It needs a quota of its own, and the option can be repeated
         #[arg(long = "path", value_name = "DIR")]
         paths: Vec<PathBuf>,
     },
@@ -64,6 +65,8 @@ pub(super) enum SnapshotCommand {
     Release(HoldArgs),
     /// Show, change or pause the schedule, which takes snapshots and deletes its old ones
     Schedule(schedule::ScheduleArgs),
+    /// Give a directory a .snapshots of its own, from which its users can get old files back
+    Expose(expose::ExposeArgs),
     /// List the names that differ between two snapshots, or between one and the present
     Diff(restore::DiffArgs),
     /// Restore a file, a directory or all files from a snapshot. A new snapshot first saves their
@@ -155,6 +158,7 @@ pub(super) fn run(place: &DaemonChoice, command: SnapshotCommand) -> Outcome<u8>
             json,
         } => list_all(place, !no_space, json)?,
         SnapshotCommand::Schedule(args) => schedule::run(place, args)?,
+        SnapshotCommand::Expose(args) => expose::run(place, &args)?,
         SnapshotCommand::Diff(args) => return restore::diff(place, args),
         SnapshotCommand::Restore(args) => return restore::restore(place, args),
     }

@@ -229,6 +229,11 @@ impl SnapshotTopic {
                 .edit_schedule(fs, edit, answers)
                 .await
                 .map(Answer::done),
+            SnapshotOrder::Expose(directory) => self.expose(fs, directory).await.map(Answer::done),
+            SnapshotOrder::Conceal(directory) => {
+                self.conceal(fs, directory).await.map(Answer::done)
+            }
+            SnapshotOrder::ListExposed => self.list_exposed(fs).await.map(Answer::done),
             SnapshotOrder::Hold { names, tag } => {
                 self.hold_named(fs, &names, tag).await.map(Answer::done)
             }

@@ -5,6 +5,7 @@
 //! replication (`daemon`).
 
 mod commands;
+mod exposed;
 mod holds;
 mod jobs;
 mod points;

@@ -50,6 +50,7 @@ const REPORTING_WHEN_BARE: &[(&str, usize)] = &[
     ("losses", 0),
     ("node label", 1),
     ("priority", 0),
+    ("snapshot expose", 0),
     ("snapshot schedule", 1),
     ("timings", 0),
     ("volume retention", 0),
@@ -100,7 +101,7 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ("replicate", "FS TARGET --at --dir --every --exclude --rate"),
     (
         "snapshot",
-        "FS NAME PATH SNAPSHOT --at --daily --hourly --monthly --path --tag --weekly",
+        "DIR FS NAME PATH SNAPSHOT --at --daily --hourly --monthly --path --tag --weekly",
     ),
     ("timings", "TIMINGS"),
     ("token", "--uses --valid"),

@@ -2,6 +2,7 @@
 
 mod backup;
 mod overwrites;
+mod own_snapshots;
 pub(crate) mod quotas;
 mod replicas;
 mod restore_guards;

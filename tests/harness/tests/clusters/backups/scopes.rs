@@ -4,7 +4,7 @@ use super::sites;
 
 /// `list` runs a Python expression over the snapshots of a file system, which it calls `all`.
 /// `scheduled` prints the names of the scheduled ones with this list of paths.
-const PREAMBLE: &str = r#"
+pub(super) const PREAMBLE: &str = r#"
 refused() { why=$1; shift; if "$@" >said 2>&1; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
 list() { pulsar snapshot list "$1" --json | python3 -c "import json, sys; all = json.load(sys.stdin); print($2)"; }
 soon() { for try in $(seq 100); do if eval "$1"; then return; fi; sleep 0.3; done; echo "TIME LIMIT: $*" >&2; exit 1; }
