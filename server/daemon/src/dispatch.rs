@@ -331,6 +331,7 @@ impl Commands {
             Request::Restart => self.restart_in_turn().await,
             Request::Resumed => self.report_restart(answers).await,
             Request::Stop => Ok(self.begin_stop()),
+            Request::Shutdown => say(self.shut_down_in_full().await),
         }
     }
 
@@ -424,6 +425,11 @@ impl Commands {
         static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _turn = TURN.lock().await;
         match self.restart().await? {}
+    }
+
+    async fn shut_down_in_full(self: &Arc<Self>) -> Outcome<String> {
+        let this = self.clone();
+        in_full(async move { this.shut_cluster_down().await }).await
     }
 
     fn begin_stop(&self) -> Answer {

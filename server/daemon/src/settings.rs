@@ -136,6 +136,12 @@ pub struct Settings {
     /// their open files.
     #[serde(default = "number::<HOLD_S>", skip_serializing_if = "is::<HOLD_S>")]
     pub hold_s: u32,
+    /// Seconds that a machine which shuts down waits for the programs of other nodes; 0 for none.
+    #[serde(
+        default = "number::<SHUTDOWN_WAIT_S>",
+        skip_serializing_if = "is::<SHUTDOWN_WAIT_S>"
+    )]
+    pub shutdown_wait_s: u32,
     /// The number of file locks that each user may hold through one mount; `None` for
     /// [`LOCKS_PER_USER`].
     pub locks_per_user: Option<std::num::NonZeroU32>,
@@ -183,6 +189,8 @@ fn is<const N: u32>(value: &u32) -> bool {
 pub const LOCKS_PER_USER: u32 = 65_536;
 /// The default of `hold_s`.
 pub const HOLD_S: u32 = 60;
+/// The default of `shutdown_wait_s`. libvirt gives its guests the same time to shut down.
+pub const SHUTDOWN_WAIT_S: u32 = 300;
 /// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one
 /// sweep.
 pub const GC_AFTER_S: u32 = 600;
@@ -364,6 +372,7 @@ mod tests {
             scrub_days: 7,
             gc_after_s: 9,
             hold_s: 5,
+            shutdown_wait_s: 20,
             locks_per_user: std::num::NonZeroU32::new(9),
             http: Some("::1".to_owned().try_into().unwrap()),
             public_quotas: true,

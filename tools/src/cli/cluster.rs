@@ -225,6 +225,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         scrub_days: daemon::settings::SCRUB_DAYS,
         gc_after_s: daemon::settings::GC_AFTER_S,
         hold_s: daemon::settings::HOLD_S,
+        shutdown_wait_s: daemon::settings::SHUTDOWN_WAIT_S,
         locks_per_user: None,
         http: None,
         public_quotas: false,

@@ -33,7 +33,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     (
         "Change the cluster",
         &[
-            "node", "disk", "fs", "heal", "balance", "priority", "address", "timings",
+            "node", "disk", "fs", "heal", "balance", "priority", "address", "timings", "shutdown",
         ],
     ),
     ("Take snapshots", &["snapshot"]),
@@ -78,8 +78,8 @@ const DAILY: [(&str, &str); 15] = [
     ),
     ("ha", "Run services with failover to another node"),
 ];
-/// A user of a file system never needs these.
-const FURTHER_TOOLS: [&str; 4] = ["apply", "kv", "troupe", "debug"];
+/// A user of a file system can do without these.
+const FURTHER_TOOLS: [&str; 5] = ["apply", "kv", "troupe", "shutdown", "debug"];
 const MORE_HELP: &str =
     "'pulsar COMMAND --help' has examples. 'pulsar --help | less' describes all.";
 
@@ -156,6 +156,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("start", "start the daemon, which restores its mounts"),
     ("restart", "apply new settings, or run a new version"),
     ("stop --unmount", "stop the daemon, and remove its mounts"),
+    (
+        "shutdown --yes",
+        "power off all machines, without a question",
+    ),
     ("sync", "return when this node's writes are on the disks"),
     ("status", "the whole report"),
     ("status -x", "only problems, with an exit code for scripts"),

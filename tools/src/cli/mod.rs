@@ -45,6 +45,7 @@ mod restore;
 mod role;
 mod salvage;
 mod send;
+mod shutdown;
 mod snapshot;
 mod snapshot_names;
 mod start;
@@ -240,6 +241,13 @@ enum Command {
         #[arg(long, short)]
         yes: bool,
     },
+    /// Stop all programs of the cluster in order, and power off all its machines. A UPS can run
+    /// this
+    ///
+    /// Each node keeps its vote and its disks until the changes of all nodes are durable. After the
+    /// next boot, the services start by themselves. On a machine whose daemon systemd has not
+    /// started, only the services and the daemon stop.
+    Shutdown(consent::Consent),
     /// Show the state of the cluster: is the data safe, can a node be lost now, are writes accepted
     Status(status::StatusArgs),
     /// Show the busiest programs and files, and the latency of each layer of this node
@@ -743,6 +751,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Start => start::run(place),
         Command::Restart => restart::run(place),
         Command::Stop { unmount, yes } => cluster::stop(place, unmount, consent::Consent { yes }),
+        Command::Shutdown(consent) => shutdown::run(place, consent),
         Command::Status(args) => status::run(place, &args),
         Command::Top(args) => top::run(place, &args),
         Command::Locks(Format { json }) => locks::run(place, json),

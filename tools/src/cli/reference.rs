@@ -161,7 +161,7 @@ fn commands_page() -> String {
 }
 
 /// Each key with its default and its meaning, in the order of [`Settings`].
-fn setting_rows() -> [(&'static str, String, &'static str); 21] {
+fn setting_rows() -> [(&'static str, String, &'static str); 22] {
     let default: Settings = toml::from_str("name = ''\nlisten = ''").unwrap();
     let value = |value: &dyn std::fmt::Debug| format!("`{value:?}`");
     let ports = settings::HTTP_PORTS;
@@ -234,6 +234,12 @@ fn setting_rows() -> [(&'static str, String, &'static str); 21] {
             value(&default.hold_s),
             "Seconds that programs wait for the next daemon after a crash, before they lose their \
              open files; 0 for not at all.",
+        ),
+        (
+            "shutdown_wait_s",
+            value(&default.shutdown_wait_s),
+            "Seconds that this machine, when it shuts down, [waits for the programs of other \
+             nodes](limits.md#shutdowns) that need it; 0 for not at all.",
         ),
         (
             "locks_per_user",

@@ -318,10 +318,16 @@ impl Services {
         Ok(restarting)
     }
 
+    /// Lets this node's services begin to stop. The node takes no more until its next daemon.
+    pub fn begin_close(&self) {
+        self.plans.send_modify(|plans| plans.closes = true);
+        self.wake.notify_one();
+    }
+
     /// Stops this node's services, so that other nodes take them at once. Call this before the
     /// mounts end.
     pub async fn close(&self) {
-        self.plans.send_modify(|plans| plans.closes = true);
+        self.begin_close();
         if !self.plans.borrow().has_resumed || !store::exists(&self.node.config()) {
             return self.strike_all();
         }

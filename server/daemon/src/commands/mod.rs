@@ -5,10 +5,12 @@
 pub(crate) mod consent;
 pub(crate) mod disks;
 mod restart;
+mod shutdown;
 mod timings;
 mod volumes;
 pub mod whereabouts;
 
+pub(crate) use shutdown::Shutdown;
 pub(crate) use volumes::Volumes;
 
 use crate::disks::ssds::Ssds;
@@ -42,6 +44,7 @@ pub(crate) struct Commands {
     pub(crate) config: PathBuf,
     /// Set when a command asks the daemon to stop.
     pub(crate) stop: watch::Sender<bool>,
+    pub(crate) shutdown: Shutdown,
     pub(crate) running: Arc<Running>,
     pub(crate) quotas: Quotas,
     pub(crate) viewers: Arc<Viewers>,

@@ -372,6 +372,8 @@ pub enum Request {
         /// A numeric address with its port.
         address: String,
     },
+    /// Stop the programs of all nodes, and power their machines off.
+    Shutdown,
 }
 
 impl Request {

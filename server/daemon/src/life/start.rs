@@ -4,7 +4,7 @@
 use super::{Daemon, POLL, Signals, log};
 use crate::address::has_address;
 use crate::cold_start::RunNoteFile;
-use crate::commands::{Commands, Volumes, consent};
+use crate::commands::{Commands, Shutdown, Volumes, consent};
 use crate::control::server::Server;
 use crate::disks::open::{Opened, open_all};
 use crate::disks::ssds::Ssds;
@@ -147,6 +147,7 @@ pub(super) async fn start(
 
     let server = Server::bind(&settings.control)?;
     let stopped = commands.stop.subscribe();
+    commands.answer_for_shutdowns();
     start_monitoring(&commands, &settings);
     announce_start(&node, commit);
     if let Some(text) = failed_handover {
@@ -526,6 +527,7 @@ fn commands(
         alerts: tokio::task::block_in_place(|| Alerts::load(node, settings, cluster, problems)),
         config: config.to_path_buf(),
         stop: watch::Sender::new(false),
+        shutdown: Shutdown::default(),
         running: running.clone(),
         quotas: Quotas::default(),
         snapshot_space: SnapshotSpace::default(),

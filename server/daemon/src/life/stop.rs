@@ -12,9 +12,9 @@ use failure::{Context, Outcome};
 use node::{RECORD_FILE, Written};
 use reports::events::{Event, Kind};
 use sd_notify::NotifyState;
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
-use tokio::sync::Notify;
 
 /// How long a clean shutdown may take after its last write. Acknowledged data is safe in any case.
 const END_IDLE_MAX: Duration = Duration::from_secs(16);
@@ -32,30 +32,20 @@ impl Daemon {
         self.restore.abort();
         node.events().inform(Kind::Daemon, "pulsard is stopping");
 
+        self.commands.shutdown.begin();
         self.commands.services.close().await;
 
         let written = node.damage.written();
-        // The writes must not wait for the probes, because the other nodes may be stopping too.
-        let probed = Notify::new();
-        let stands_still = async {
-            if matches!(cause, Cause::Asked) {
-                node.disks.probe_before_stop().await;
-            }
-            probed.notify_one();
-            node.damage
-                .changes_stand_still(&written, END_IDLE_MAX)
-                .await;
-        };
-        tokio::select! {
+        let is_clean = tokio::select! {
             biased;
-            () = self.flush_and_close(&written, &probed) => {}
-            () = self.ask_for_time() => {}
-            () = stands_still => {
-                tracing::warn!(
-                    "the clean shutdown took too long, and pulsard stops without finishing it; \
-                     acknowledged data is safe"
-                );
-            }
+            is_clean = self.flush_and_close(&cause, &written) => is_clean,
+            never = self.ask_for_time() => match never {},
+        };
+        if !is_clean {
+            tracing::warn!(
+                "the clean shutdown took too long, and pulsard stops without finishing it; \
+                 acknowledged data is safe"
+            );
         }
 
         let told = *node.events().newest().borrow();
@@ -105,15 +95,17 @@ impl Daemon {
         Ok(())
     }
 
-    /// Keeps telling systemd and `pulsar stop` that they must not kill the daemon. Never returns.
-    async fn ask_for_time(&self) {
+    /// Keeps telling systemd and `pulsar stop` that they must not kill the daemon.
+    async fn ask_for_time(&self) -> Infallible {
         loop {
             let settings = self.settings.clone();
+            let wait = self.commands.shutdown.wait();
             // Both calls can block, and the stop must not wait for them.
             let _ = tokio::task::spawn_blocking(move || {
+                let usual = "writing the last changes to the disks";
                 let _ = sd_notify::notify(&[
                     NotifyState::ExtendTimeoutUsec(STOP_TIME_MAX.as_micros() as u32),
-                    NotifyState::Status("writing the last changes to the disks"),
+                    NotifyState::Status(wait.as_deref().unwrap_or(usual)),
                 ]);
                 touch_pid_files(&settings);
             })
@@ -122,26 +114,69 @@ impl Daemon {
         }
     }
 
-    /// Ends the mounts, writes their data, and closes the disks.
-    async fn flush_and_close(&self, written: &Written, probed: &Notify) {
-        let node = &self.commands.node;
-        node.mounts.begin_end();
+    /// Ends the mounts, writes their data, and closes the disks. Returns false if the writes have
+    /// stood still for too long.
+    async fn flush_and_close(&self, cause: &Cause, written: &Written) -> bool {
+        let commands = &self.commands;
+        let node = &commands.node;
+        let is_asked = matches!(cause, Cause::Asked);
+
+        // The writes must not wait for the probes, because the other nodes may be stopping too. A
+        // disk that fails its probe can hold them up, so they count as late only afterwards.
+        let mut ending = std::pin::pin!(self.end_mounts(written));
+        let mut probe = std::pin::pin!(async {
+            if is_asked {
+                node.disks.probe_before_stop().await;
+            }
+        });
         tokio::select! {
             biased;
-            () = is_in_majority(&*self.running.cluster) => {}
-            () = written.is_stuck() => {}
+            () = &mut ending => probe.await,
+            () = &mut probe => {
+                if !self.while_writes_advance(written, ending).await {
+                    return false;
+                }
+            }
         }
-        self.commands.mounts.stop().await;
-        tokio::join!(node.take_leave(), node.mounts.drain_feeds());
 
         // After `flush` this node manages no tokens, so a later wait would stall the other nodes.
-        probed.notified().await;
+        if is_asked && commands.is_part_of_shutdown().await {
+            // The other nodes need this one even if its own changes are stuck.
+            let write_back = unless_stuck(written, node.mounts.write_back());
+            self.while_writes_advance(written, write_back).await;
+            let limit = Duration::from_secs(self.settings.shutdown_wait_s.into());
+            commands.serve_until_spare(limit).await;
+        }
+
+        let flush = unless_stuck(written, node.flush());
+        if !self.while_writes_advance(written, flush).await {
+            return false;
+        }
+        commands.outlast_companions().await;
+        self.while_writes_advance(written, node.close_disks()).await
+    }
+
+    /// Runs a step of the stop. Returns false if it was given up, because no write has advanced.
+    async fn while_writes_advance(
+        &self,
+        written: &Written,
+        step: impl Future<Output = ()>,
+    ) -> bool {
+        let damage = &self.commands.node.damage;
         tokio::select! {
             biased;
-            () = node.flush() => {}
-            () = written.is_stuck() => {}
+            () = step => true,
+            () = damage.changes_stand_still(written, END_IDLE_MAX) => false,
         }
-        node.close_disks().await;
+    }
+
+    /// Stops serving the mounts, and lets all nodes flush.
+    async fn end_mounts(&self, written: &Written) {
+        let node = &self.commands.node;
+        node.mounts.begin_end();
+        unless_stuck(written, is_in_majority(&*self.running.cluster)).await;
+        self.commands.mounts.stop().await;
+        tokio::join!(node.take_leave(), node.mounts.drain_feeds());
     }
 
     /// Saves the history, the charts, the problems and the alerts. Each of them limits its own
@@ -176,6 +211,15 @@ impl Daemon {
         if tokio::time::timeout(LAST_NEWS_MAX, telling).await.is_err() {
             tracing::warn!("a hook or another node may not have heard of the loss in time");
         }
+    }
+}
+
+/// Runs a step of the stop, but gives it up when the cluster cannot write.
+async fn unless_stuck(written: &Written, step: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        () = step => {}
+        () = written.is_stuck() => {}
     }
 }
 

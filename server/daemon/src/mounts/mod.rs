@@ -151,6 +151,12 @@ impl Mounts {
         self.node.events()
     }
 
+    /// Whether programs may use a mount, perhaps one that the previous daemon has left.
+    pub(crate) fn may_have_programs(&self) -> bool {
+        let state = self.state.lock();
+        !state.has_restored || !state.live.is_empty()
+    }
+
     /// The mounts that are served.
     pub fn list(&self) -> Vec<MountInfo> {
         self.forget_unmounted();

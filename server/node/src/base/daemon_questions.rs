@@ -2,7 +2,7 @@
 
 use crate::base::NodeBase;
 use crate::base::peers::ServicesAnswerer;
-use crate::base::questions::{AlertsReply, ServicesReply, TargetReply};
+use crate::base::questions::{AlertsReply, ServicesReply, ShutdownReply, TargetReply};
 use cluster::{NodeId, VecMap};
 use std::time::Duration;
 
@@ -66,6 +66,29 @@ impl NodeBase {
     pub fn answer_for_alerts(&self, answer: ServicesAnswerer) {
         if let Some(peers) = self.peers.get() {
             peers.answer_for_alerts(answer);
+        }
+    }
+
+    /// Asks the daemons of some nodes about a shutdown. Omits those that give no answer.
+    pub async fn ask_about_shutdown(
+        &self,
+        nodes: &[NodeId],
+        question: serde_json::Value,
+        limit: Duration,
+    ) -> VecMap<NodeId, serde_json::Value> {
+        let replies = self
+            .ask_within::<ShutdownReply>(nodes, question, limit)
+            .await;
+        replies
+            .into_iter()
+            .filter_map(|(node, reply)| Some((node, reply.shutdown?)))
+            .collect()
+    }
+
+    /// Sets the function that answers [`NodeBase::ask_about_shutdown`] on this node.
+    pub fn answer_for_shutdowns(&self, answer: ServicesAnswerer) {
+        if let Some(peers) = self.peers.get() {
+            peers.answer_for_shutdowns(answer);
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use crate::base::questions::{
     AlertsReply, Envelope, ProbeReply, ProgramsReply, Question, Reply, ServicesReply,
-    SnapshotReply, SnapshotStep, TargetReply, UsersQuestion, UsersReply,
+    ShutdownReply, SnapshotReply, SnapshotStep, TargetReply, UsersQuestion, UsersReply,
 };
 use bytes::Bytes;
 use cluster::calls::Calls;
@@ -29,8 +29,9 @@ use tokio::time::Instant;
 const WAITING_MAX: usize = 256;
 /// The maximum number of slow questions of one kind that a node answers at a time.
 const ANSWERING_MAX: usize = 16;
-/// All nodes ask about the alerts at about the same time, and a refusal could cause a duplicate.
-const ALERT_ANSWERS_MAX: usize = 256;
+/// All nodes ask about the alerts, or about a shutdown, at about the same time. A refusal could
+/// cause a duplicate alert, or a needless wait.
+const COMMON_ANSWERS_MAX: usize = 256;
 /// The maximum number of steps for snapshots at a time.
 const STEPS_MAX: usize = 64;
 
@@ -117,6 +118,7 @@ pub(crate) struct Peers {
     services: OnceLock<Limited<ServicesAnswerer>>,
     targets: OnceLock<Limited<ServicesAnswerer>>,
     alerts: OnceLock<Limited<ServicesAnswerer>>,
+    shutdowns: OnceLock<Limited<ServicesAnswerer>>,
     programs: OnceLock<Limited<ProgramsAnswerer>>,
     users: OnceLock<Limited<UsersAnswerer>>,
 }
@@ -146,6 +148,7 @@ impl Peers {
             services: OnceLock::new(),
             targets: OnceLock::new(),
             alerts: OnceLock::new(),
+            shutdowns: OnceLock::new(),
             programs: OnceLock::new(),
             users: OnceLock::new(),
         });
@@ -173,7 +176,11 @@ impl Peers {
     }
 
     pub(super) fn answer_for_alerts(&self, answer: ServicesAnswerer) {
-        let _ = self.alerts.set(Limited::new(answer, ALERT_ANSWERS_MAX));
+        let _ = self.alerts.set(Limited::new(answer, COMMON_ANSWERS_MAX));
+    }
+
+    pub(super) fn answer_for_shutdowns(&self, answer: ServicesAnswerer) {
+        let _ = self.shutdowns.set(Limited::new(answer, COMMON_ANSWERS_MAX));
     }
 
     /// Answers a question of another node.
@@ -236,6 +243,14 @@ impl Peers {
                 let answer = (alerts.answer)(question.clone());
                 Some(SlowAnswer::new(permit, answer, |alerts| AlertsReply {
                     alerts,
+                }))
+            }
+            Question::Shutdown(question) => {
+                let shutdowns = self.shutdowns.get()?;
+                let permit = shutdowns.permit()?;
+                let answer = (shutdowns.answer)(question.clone());
+                Some(SlowAnswer::new(permit, answer, |shutdown| ShutdownReply {
+                    shutdown,
                 }))
             }
             Question::Probe(disks) => {

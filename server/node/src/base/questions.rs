@@ -123,6 +123,7 @@ replies! {
     SnapshotReply(about: SnapshotStep) => SnapshotPoint(about),
     TargetReply(about: Value) => Target(about),
     AlertsReply(about: Value) => Alerts(about),
+    ShutdownReply(about: Value) => Shutdown(about),
     DeadReply(about: FsId) => DeadDirectories(about),
     ProbeReply(about: Vec<DiskId>) => Probe(about),
     TimersReply((): ()) => Timers,
@@ -189,6 +190,9 @@ pub(crate) enum Question {
     /// Report this node's compaction of a file system, and with true also stop it. It needs
     /// [`Level::GUARDS`].
     Compaction((FsId, bool)),
+    /// Pass this to the daemon's part in a shutdown, and reply when it has answered. It needs
+    /// [`Level::GUARDS`].
+    Shutdown(Value),
 }
 
 /// The directories on which a node has a file system mounted; `None` if it cannot tell now.
@@ -432,6 +436,12 @@ pub(crate) struct ServicesReply {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct AlertsReply {
     pub alerts: Option<Value>,
+}
+
+/// A daemon's answer about a shutdown.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ShutdownReply {
+    pub shutdown: Option<Value>,
 }
 
 /// The result of a daemon's try of a target.

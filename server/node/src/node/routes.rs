@@ -4,8 +4,8 @@ use crate::base::notice::Notice;
 use crate::base::peers::{Answerer, Prober, Stepper};
 use crate::base::questions::{
     AlertsReply, Envelope, Heard, HistoryReply, HoldersReply, LoadReply, LocksReply, LossesReply,
-    ProbeReply, ProgramsReply, Question, Reply, ServicesReply, SnapshotReply, TargetReply,
-    UsedReply, UsersReply,
+    ProbeReply, ProgramsReply, Question, Reply, ServicesReply, ShutdownReply, SnapshotReply,
+    TargetReply, UsedReply, UsersReply,
 };
 use crate::node::Node;
 use std::sync::Arc;
@@ -101,6 +101,7 @@ impl Node {
             Question::Programs(_) => ProgramsReply::default().seal(),
             Question::Users(_) => UsersReply::default().seal(),
             Question::Alerts(_) => AlertsReply::default().seal(),
+            Question::Shutdown(_) => ShutdownReply::default().seal(),
             Question::Probe(_) => ProbeReply::default().seal(),
             Question::SnapshotPoint(_) => SnapshotReply::default().seal(),
         }

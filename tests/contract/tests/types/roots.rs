@@ -130,6 +130,8 @@ pub(crate) const TEXT: &[&str] = &[
     // Between nodes, and between sites.
     "node::base::peers::Wire",
     "reports::transfer::TargetFailure",
+    "daemon::commands::shutdown::OrderAccepted",
+    "daemon::commands::shutdown::ShutdownQuestion",
     "daemon::monitoring::alerts::peers::AlertNews",
     "daemon::monitoring::alerts::peers::AlertQuestion",
     "node::base::questions::AlertsReply",
@@ -158,6 +160,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::base::questions::CompactionReply",
     "node::base::questions::ScrubReply",
     "node::base::questions::ServicesReply",
+    "node::base::questions::ShutdownReply",
     "node::base::questions::SnapshotReply",
     "node::base::questions::TargetReply",
     "node::base::questions::TimersReply",

@@ -6,4 +6,5 @@ mod further_mounts;
 pub(crate) mod handover;
 pub(crate) mod mounting;
 mod restarts;
+mod shutdowns;
 pub(crate) mod stops;

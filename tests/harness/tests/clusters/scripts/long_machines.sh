@@ -104,6 +104,8 @@ all() {
     on 1 pulsar ha start db
     local last; last=$(field 1 node)
     for node in $((last % 3 + 1)) $(((last + 1) % 3 + 1)) "$last"; do
+        # In a shutdown, the second machine would keep its vote for the last one's mount.
+        [ $node = "$last" ] || on "$node" systemctl stop pulsard
         kill -RTMIN+4 "$(init_of "$node")"
         soon is_off "$node"
         soon eval '[ $node = $((last % 3 + 1)) ] || [ -z "$(running)" ]'

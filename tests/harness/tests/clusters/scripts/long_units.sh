@@ -15,6 +15,8 @@ is_killed() { ! on "$1" pgrep -x server; }
 # Prints each server with its control group.
 servers() { on "$1" sh -c 'for pid in $(pgrep -P 1 -x server); do echo $pid $(grep ^0:: /proc/$pid/cgroup); done'; }
 shut_down() { for node; do kill -RTMIN+4 "$(init_of "$node")"; done; for node; do soon is_off "$node"; done; }
+# In a shutdown, these machines would keep their votes for the last one's mount.
+take_quorum_away() { for node; do on "$node" systemctl stop pulsard; done; shut_down "$@"; }
 
 # Sets $owner and $others, and forgets the commands so far.
 find_owner() {
@@ -144,7 +146,7 @@ late_start() {
 # The owner shuts down last, so its units are frozen.
 last_machine() {
     find_owner
-    shut_down $others
+    take_quorum_away $others
     soon stands_still $owner
     local still; still=$(beats $owner)
     SECONDS=0
@@ -174,7 +176,7 @@ upgrade() {
         soon on 1 pulsar status -x
     done
     [ "$(servers $owner)" = "$before" ]
-    shut_down $others
+    take_quorum_away $others
     soon stands_still $owner
     on $owner timeout 20 systemctl reload app || true
     answers $owner

@@ -41,10 +41,10 @@ all() {
     shut_down
 }
 
-# The planned shutdown of docs/operate/maintenance.md loses no write, even if the power then goes at once.
+# Unmounting as in docs/operate/backup.md loses no write, even if the power then goes at once.
 shut_down() {
     on 2 sh -c 'echo last >/mnt/last'
-    for node in 1 2 3; do on $node $(grep -o 'umount -a[^`]*' "$SOURCE/docs/operate/maintenance.md"); done
+    for node in 1 2 3; do on $node $(grep -o 'umount -a[^`]*' "$SOURCE/docs/operate/backup.md"); done
     echo 1 >"$group/cgroup.kill"
     soon is_off .
     for node in 1 2 3; do power_on $node; done

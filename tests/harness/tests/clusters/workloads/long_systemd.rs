@@ -123,6 +123,12 @@ fn shutdowns_and_removals_end_descriptor_keepers() {
 
 #[test]
 #[ignore = "long: needs systemd"]
+fn no_shutdown_strands_a_slow_machine() {
+    script("long_shutdowns.sh", &[], &[SYSTEMD], LIMIT * 2);
+}
+
+#[test]
+#[ignore = "long: needs systemd"]
 fn units_restart_after_a_revert() {
     script("long_reverts.sh", &[], &[SYSTEMD], LIMIT);
 }
