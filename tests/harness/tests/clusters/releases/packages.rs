@@ -66,6 +66,15 @@ fn the_debian_package_serves_a_cluster() {
 }
 
 #[test]
+#[ignore = "long: builds a release, and needs Ansible"]
+fn ansible_forms_and_extends_a_cluster() {
+    let architecture = sh(Path::new("/"), "dpkg --print-architecture");
+    let package = released(CPU, &format!("{}.deb", architecture.trim()));
+    let tarball = released(CPU, &format!("{CPU}.tar.gz"));
+    on_machines("long_ansible.sh", &[package, tarball]);
+}
+
+#[test]
 #[ignore = "long: builds a release"]
 fn the_rpm_serves_a_cluster() {
     on_machines("long_packages.sh", &[released(CPU, &format!("{CPU}.rpm"))]);

@@ -63,11 +63,15 @@ power_on() {
     soon on "$1" systemctl is-active basic.target
 }
 
-make_cluster() {
+make_switch() {
     mkdir -p /run/netns
     mount -t tmpfs none /run/netns
     ip link add switch up type bridge
     ip address add 10.88.0.254/24 dev switch
+}
+
+make_cluster() {
+    make_switch
     for node in 1 2 3; do
         make_machine $node
         power_on $node
