@@ -232,10 +232,7 @@ impl DiskCore {
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
 
-        let mut durable = self.durable;
-        if self.flight.has_bug(FlightBug::ClaimsUnflushedRecords) {
-            durable = start.sequence - 1;
-        }
+        let durable = self.durable_before(start);
         let mut chain = start.chain;
         let mut heard = Vec::new();
         if self.keeps_positions() {
@@ -294,6 +291,14 @@ impl DiskCore {
             tag_blocks,
         });
         plan
+    }
+
+    /// The last record that a batch at this place may call durable.
+    fn durable_before(&self, start: Mark) -> u64 {
+        if self.flight.has_bug(FlightBug::ClaimsUnflushedRecords) {
+            return start.sequence - 1;
+        }
+        self.durable
     }
 
     fn encode(&self, record: &Record, chain: &Checksum) -> (Bytes, Checksum) {

@@ -24,8 +24,8 @@ use std::collections::BTreeSet;
 
 /// Number of bytes of records that are replayed together.
 const REPLAY_BYTES: usize = 64 << 20;
-/// Number of blocks to search for a later record after a bad one. It exceeds all batches that can be
-/// in flight at once.
+/// Number of blocks to search for a later record after a bad one. It exceeds all batches that can
+/// be in flight at once.
 const LOOK_AHEAD: u64 = BATCH_BLOCKS_MAX + 2 * RECORD_BLOCKS_MAX;
 
 /// Reads the blocks of the log in order, and wraps around at its end.
