@@ -18,6 +18,7 @@ mod owners;
 mod queues;
 pub(crate) mod rpc;
 pub(crate) mod sources;
+mod streams;
 mod writes;
 
 use crate::api::MirrorError;
@@ -68,6 +69,7 @@ pub(crate) struct Client {
     known: Mutex<VecMap<Carriers, MirrorId>>,
     deletions: Deletions,
     read_queues: queues::ReadQueues,
+    stream_reads: streams::StreamReads,
     pub repaired: AtomicU64,
     pub corrupt: AtomicU64,
     pub refused: AtomicU64,
@@ -99,6 +101,7 @@ impl Client {
             known: Mutex::default(),
             deletions: Deletions::default(),
             read_queues: queues::ReadQueues::default(),
+            stream_reads: streams::StreamReads::default(),
             repaired: AtomicU64::new(0),
             corrupt: AtomicU64::new(0),
             refused: AtomicU64::new(0),

@@ -1,32 +1,37 @@
-//! Tests of large files: the bytes on each link, their places on the disks, and the early data of
-//! nodes that share one.
+//! Tests of large files: the bytes on each link, their places on the disks, the copies that serve a
+//! reader, and the early data of nodes that share one.
 
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
+use cluster::config::Class;
 use cluster::{BLOCK_SIZE, BlockNo};
 use fs::ops::data::{At, Payload};
 use fs::ops::{Caller, NewNode, OpenFlags};
 use fs::{FileSystem, Ino};
+use mirror::testing::DiskOptions;
 use mirror::{Kind, REGION_BLOCKS};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 const MIB: u64 = 1 << 20;
+/// The length of a reader's stream, and its first part, in which the read-ahead still grows.
+const STREAM_MIBS: u64 = 160;
+const RAMP_MIBS: u64 = 16;
 
 /// Runs a test on a new pooled file system, with the disks of `pulsar dev`.
 fn with_cluster(nodes: usize, test: impl AsyncFnOnce(&mut World) -> fs::Result<()>) {
-    with_seed(1, nodes, test);
+    with_options(WorldOptions::new(1, nodes), test);
 }
 
-fn with_seed(seed: u64, nodes: usize, test: impl AsyncFnOnce(&mut World) -> fs::Result<()>) {
+fn with_options(options: WorldOptions, test: impl AsyncFnOnce(&mut World) -> fs::Result<()>) {
     let ran = in_virtual_time(async {
         let options = WorldOptions {
             pooled: true,
             regions: None,
             has_defaults: true,
             disk_blocks: 2 << 20,
-            ..WorldOptions::new(seed, nodes)
+            ..options
         };
         test(&mut World::new(&options).await?)
             .await
@@ -113,7 +118,7 @@ async fn places(fs: &FileSystem, file: Ino) -> fs::Result<Vec<Vec<u64>>> {
 /// then grow, and one MiB takes another link meanwhile.
 #[test]
 fn three_streams_load_all_links_alike() {
-    with_seed(2, 3, async |world| {
+    with_options(WorldOptions::new(2, 3), async |world| {
         let (files, received) = stream(world, 3, 16).await?;
         assert_eq!(received, [16; 3]);
         let fs = world.fs(0).expect("a node");
@@ -157,6 +162,67 @@ fn a_lone_stream_uses_two_peers() {
             empty.len() + 1,
             fs.disk().mirrors().len(),
             "all other mirrors can go back to the pool"
+        );
+        Ok(())
+    });
+}
+
+/// A node with empty caches reads a file from the disks of 20 ms, over links of this rate. Returns
+/// the rate of the reader, in disks.
+async fn read_stream(world: &mut World, node: usize, file: Ino, link_bytes_per_s: u64) -> f64 {
+    let use_disks = |world: &World, options: DiskOptions| {
+        for device in (0..world.len()).filter_map(|node| world.disk(node)) {
+            device.disk.set_options(options.clone());
+        }
+    };
+    world.kill(node);
+    world.start(node).await.expect("a start");
+    world.settled().await.expect("a recovery");
+    let in_sync = world.until("all copies are in sync", World::in_sync);
+    in_sync.await.expect("a resync");
+    // Checkpoints empty the logs, whose contents the disks would serve from memory.
+    sleep(Duration::from_secs(25)).await;
+
+    let fs = world.fs(node).expect("a node");
+    use_disks(world, DiskOptions::of_20_ms());
+    world
+        .net
+        .set_options(|net| net.bytes_per_s = link_bytes_per_s);
+    let mut began = Instant::now();
+    for mib in 0..STREAM_MIBS {
+        if mib == RAMP_MIBS {
+            began = Instant::now();
+        }
+        let read = fs.read_unnoticed(file, mib * MIB, MIB as u32).await;
+        assert!(read.expect("a read").contiguous() == vec![1; MIB as usize]);
+    }
+    let bytes_per_s = ((STREAM_MIBS - RAMP_MIBS) * MIB) as f64 / began.elapsed().as_secs_f64();
+
+    use_disks(world, DiskOptions::default());
+    world.net.set_options(|net| net.bytes_per_s = 0);
+    bytes_per_s / DiskOptions::of_20_ms().bytes_per_s as f64
+}
+
+#[test]
+fn a_reader_uses_all_ssds_that_help() {
+    let options = WorldOptions {
+        class: Some(Class::Ssd),
+        ..WorldOptions::new(1, 3)
+    };
+    with_options(options, async |world| {
+        let (files, _) = stream(world, 1, STREAM_MIBS).await?;
+        let mut rates = Vec::new();
+        // The writer's node has a copy of the whole file, and each other node has half of it.
+        for (node, link_mib_per_s, at_least) in
+            [(0, 0, 2.1), (1, 0, 2.1), (0, 20, 1.3), (0, 1, 0.9)]
+        {
+            let rate = read_stream(world, node, files[0], link_mib_per_s * MIB).await;
+            println!("node {node}, links of {link_mib_per_s} MiB/s: {rate:.2} disks");
+            rates.push((rate, at_least));
+        }
+        assert!(
+            rates.iter().all(|(rate, at_least)| rate >= at_least),
+            "{rates:.2?}"
         );
         Ok(())
     });

@@ -7,9 +7,10 @@ use crate::message::{Damage, FoundTag, READ_BLOCKS_MAX, Reply, Request, TAGS_MAX
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
 use crate::server::disk_core::counter;
 use crate::shell::client::Client;
-use crate::shell::client::inquiry::{Reader, Replacement};
+use crate::shell::client::inquiry::{Inquiry, Reader, Replacement};
 use crate::shell::client::queues::{Queued, SMALL_READ_BLOCKS};
 use crate::shell::client::sources::Source;
+use crate::shell::client::streams::STREAM_READ_BLOCKS;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, MirrorId, View};
@@ -124,6 +125,51 @@ impl Client {
         (sources, queued)
     }
 
+    /// Whether a read of so many blocks may go to any copy. A rotating disk would seek for it.
+    fn may_spread(&self, view: &View, mirror: MirrorId, blocks: usize) -> bool {
+        blocks >= STREAM_READ_BLOCKS
+            && view.config.is_on_flash(mirror)
+            && self.scatter_pause(mirror).is_none()
+    }
+
+    /// Reads a piece of a stream from the copy that will deliver it first.
+    async fn read_spread(
+        &self,
+        inquiry: Inquiry<'_>,
+        sources: &[Source],
+        wanted: &[(usize, u32)],
+    ) -> Vec<Evidence> {
+        let indexes = || wanted.iter().map(|(_, index)| *index);
+        let disks = Vec::from_iter(sources.iter().map(|copy| copy.disk));
+        let (read, detour) = self.stream_reads.begin(&disks, wanted.len());
+        let Some(detour) = detour else {
+            let all = inquiry.read(Reader::Program, sources, indexes()).await;
+            read.delivered();
+            return all;
+        };
+
+        let mut others_first = sources.to_vec();
+        others_first.swap(0, detour.position);
+        let from_best = async {
+            tokio::time::sleep(detour.patience).await;
+            let (second, _) = self.stream_reads.begin(&disks[..1], wanted.len());
+            let all = inquiry.read(Reader::Program, sources, indexes()).await;
+            second.delivered();
+            all
+        };
+        tokio::select! {
+            biased;
+            all = inquiry.read(Reader::Program, &others_first, indexes()) => {
+                read.delivered();
+                all
+            }
+            all = from_best => {
+                read.overtaken();
+                all
+            }
+        }
+    }
+
     /// Reads blocks of one mirror from the best copy, and those that are damaged there from the
     /// others. Leaves out blocks that could not be read for now. If `patient` is set, also leaves
     /// out blocks whose intact version is older than the damaged one.
@@ -137,8 +183,12 @@ impl Client {
     ) -> Piece {
         let (sources, _queued) = self.sources_of_read(&view, mirror, stretch, wanted.len());
         let inquiry = self.inquiry(&view, mirror);
-        let indexes = wanted.iter().map(|(_, index)| *index);
-        let all = inquiry.read(Reader::Program, &sources, indexes).await;
+        let all = if sources.len() > 1 && self.may_spread(&view, mirror, wanted.len()) {
+            Box::pin(self.read_spread(inquiry, &sources, &wanted)).await
+        } else {
+            let indexes = wanted.iter().map(|(_, index)| *index);
+            inquiry.read(Reader::Program, &sources, indexes).await
+        };
 
         let repairs = repairs_of_read(&all, view.epoch());
         if !repairs.is_empty() {

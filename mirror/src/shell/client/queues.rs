@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// continue each other, and would make both disks seek.
 pub(super) const SMALL_READ_BLOCKS: usize = 4;
 /// A read that takes longer has waited behind others, even on a rotating disk.
-const QUEUED_READ: Duration = Duration::from_millis(25);
+pub(super) const QUEUED_READ: Duration = Duration::from_millis(25);
 /// The best copy keeps so many more reads than another one.
 const LEAD: usize = 4;
 
