@@ -138,6 +138,18 @@ fn may_have_outdated_maps(config: &Config, has_forgotten: bool, carried: &[Confi
     epochs.any(|epoch| epoch > config.epoch || has_forgotten && !carried.iter().any(is_reliable))
 }
 
+fn require_current_maps(node: &Survivor, carried: &[ConfigCopy]) -> Outcome<()> {
+    // The node would take the newer copies for leftovers in its free space, and zero them.
+    if may_have_outdated_maps(&node.config, node.has_forgotten, carried) {
+        bail!(
+            "the configuration has become too large for this node's disks, so this state may not \
+             show where their data lies; run 'pulsar recover' on a node with a larger disk or a \
+             current raft.redb, or copy the files out with 'pulsar salvage'"
+        );
+    }
+    Ok(())
+}
+
 fn names(config: &Config, nodes: &[NodeId]) -> String {
     Vec::from_iter(nodes.iter().map(|id| node_name(config, *id))).join(", ")
 }
@@ -321,14 +333,7 @@ pub(super) fn run(place: &DaemonChoice, args: &RecoverArgs) -> Outcome<u8> {
     };
 
     require_need(&node, &alive, &reports)?;
-    // The node would take the newer copies for leftovers in its free space, and zero them.
-    if may_have_outdated_maps(&config, node.has_forgotten, &carried) {
-        bail!(
-            "the configuration has become too large for this node's disks, so this state may not \
-             show where their data lies; run 'pulsar recover' on a node with a larger disk or a \
-             current raft.redb, or copy the files out with 'pulsar salvage'"
-        );
-    }
+    require_current_maps(&node, &carried)?;
 
     // A node that has reported knows nothing later, and follows this one with its copies.
     let all_follow = config

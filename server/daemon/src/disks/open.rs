@@ -109,6 +109,25 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
+    fn take(&mut self, device: Device, carried: Option<ConfigCopy>) {
+        let store = carried.as_ref().and_then(|copy| copy.store);
+        let outgrown_in = carried.as_ref().and_then(|copy| copy.outgrown_in);
+        self.on_disks.add(
+            device.uuid,
+            device.disk.epoch(),
+            device.disk.newest_mirror(),
+            carried.map(|copy| copy.config),
+            store,
+        );
+        if outgrown_in.is_some() {
+            self.on_disks.note_outgrown(device.uuid);
+        }
+        if let Some(position) = device.disk.position() {
+            self.on_disks.note_position(device.uuid, position);
+        }
+        self.devices.push(device);
+    }
+
     fn leave_out(&mut self, name: String, why: Unusable) {
         let (place, culprit) = match why {
             Unusable::Refused(why) => return self.unusable.push((name, why)),
@@ -194,24 +213,7 @@ pub(crate) async fn open_all(
 
     for (name, replay) in replays {
         match replay.await.unwrap_or_else(|e| Err(e.into())) {
-            Ok((device, carried)) => {
-                let store = carried.as_ref().and_then(|copy| copy.store);
-                let outgrown_in = carried.as_ref().and_then(|copy| copy.outgrown_in);
-                opened.on_disks.add(
-                    device.uuid,
-                    device.disk.epoch(),
-                    device.disk.newest_mirror(),
-                    carried.map(|copy| copy.config),
-                    store,
-                );
-                if outgrown_in.is_some() {
-                    opened.on_disks.note_outgrown(device.uuid);
-                }
-                if let Some(position) = device.disk.position() {
-                    opened.on_disks.note_position(device.uuid, position);
-                }
-                opened.devices.push(device);
-            }
+            Ok((device, carried)) => opened.take(device, carried),
             Err(why) => opened.leave_out(name, why),
         }
     }
