@@ -56,7 +56,7 @@ pub(super) fn wait_healed(cluster: &RealCluster) {
     cluster.wait_status(1, "all has healed", SOON, is_healed);
 }
 
-fn replace_disk(cluster: &RealCluster, node: usize, size: &str) -> String {
+pub(super) fn replace_disk(cluster: &RealCluster, node: usize, size: &str) -> String {
     let path = cluster.dir().join(format!("new{node}.img"));
     let line = format!("disk replace d{node} {}:{size} --sparse", path.display());
     on(cluster, node, &line)

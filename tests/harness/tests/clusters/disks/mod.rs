@@ -17,5 +17,5 @@ mod scrub;
 pub(crate) mod sectors;
 mod space;
 mod structures;
-mod thin;
+pub(crate) mod thin;
 mod tides;

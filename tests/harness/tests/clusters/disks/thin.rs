@@ -1,9 +1,12 @@
 //! A file system that has once filled the pool, and keeps some files in all its mirrors.
 
-use super::healing::{kill_disk, on, wait_healed};
-use crate::common::{pulsar, refused};
+use super::healing::{kill_disk, on, replace_disk, wait_healed};
+use crate::common::{pulsar, refused, wait_whole};
+use cluster::Config;
 use harness::cluster::{Options, RealCluster, sh};
+use mirror::{FileDevice, config_copy};
 use serde_json::Value;
+use std::path::Path;
 
 /// The MiB of each mirror.
 fn mirrors(cluster: &RealCluster) -> Vec<u64> {
@@ -13,14 +16,33 @@ fn mirrors(cluster: &RealCluster) -> Vec<u64> {
     sizes.map(|bytes| bytes >> 20).collect()
 }
 
-/// Reserves so many files of 60 MiB, and removes them. Beside each sixth, a small file stays.
-fn run_job(cluster: &RealCluster, name: &str, files: u32) {
+/// The configuration on a disk.
+pub(crate) fn carried(disk: &Path) -> Config {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let device = FileDevice::open_read_only(disk).expect("a disk");
+    let copy = runtime.block_on(config_copy::read(&device));
+    copy.expect("a read").expect("a configuration").config
+}
+
+/// Reserves so many files of 60 MiB in a mount, and removes them. Beside each sixth, a small file
+/// stays in `keep`.
+pub(crate) fn run_job(cluster: &RealCluster, mount: &str, name: &str, files: u32) {
     let script = format!(
-        "mkdir -p n1/job n1/keep model; for i in $(seq {files}); do fallocate -l 60M n1/job/$i; \
-         [ $((i % 6)) != 0 ] || head -c 2M /dev/urandom | tee model/{name}$i >n1/keep/{name}$i; \
-         done; sync -f n1; rm -r n1/job; sync -f n1"
+        "m={mount}; mkdir -p $m/job $m/keep model; for i in $(seq {files}); do \
+         fallocate -l 60M $m/job/$i; \
+         [ $((i % 6)) != 0 ] || head -c 2M /dev/urandom | tee model/{name}$i >$m/keep/{name}$i; \
+         done; sync -f $m; rm -r $m/job; sync -f $m"
     );
     sh(cluster.dir(), &script);
+}
+
+/// Whether a disk has a copy of a thin mirror in several places.
+fn has_scattered_thin_copy(config: &Config, disk: cluster::DiskId) -> bool {
+    let mut thin = config.mirrors.values().filter(|mirror| mirror.is_thin());
+    thin.any(|mirror| {
+        let mut copies = mirror.members.iter();
+        copies.any(|copy| copy.disk == disk && copy.map.pieces(0..mirror.blocks).count() > 1)
+    })
 }
 
 #[test]
@@ -31,23 +53,33 @@ fn a_trimmed_pool_refills_and_heals() {
         disk_size: "4700M",
         ..Options::default()
     });
-    run_job(&cluster, "first", 90);
+    run_job(&cluster, "n1", "first", 90);
     on(&cluster, 1, "node drain n3 --dry-run");
     on(&cluster, 1, "fs trim dev");
     let trimmed = mirrors(&cluster);
     assert!(trimmed.iter().sum::<u64>() < 1800, "{trimmed:?}");
 
-    run_job(&cluster, "second", 24);
+    run_job(&cluster, "n1", "second", 24);
     on(&cluster, 1, "fs trim dev");
+
+    // The healing below must read the new disk's copies.
+    kill_disk(&cluster, 1);
+    replace_disk(&cluster, 1, "4700M");
+    wait_whole(&cluster, 1, 3);
+    let new_disk = cluster.dir().join("new1.img");
+    let config = carried(&new_disk);
+    let new = cluster::DiskId(4);
+    assert!(has_scattered_thin_copy(&config, new), "{config:?}");
+
     kill_disk(&cluster, 2);
     on(&cluster, 1, "heal --after 5s");
     wait_healed(&cluster);
     sh(cluster.dir(), "diff -r model n3/keep");
 
     cluster.kill(&[1, 2, 3]);
-    cluster.fsck_devices(&[cluster.disk(1), cluster.disk(3)]);
+    cluster.fsck_devices(&[new_disk, cluster.disk(3)]);
     let program = cluster.program().display();
-    let disks = "state/n1/disk.img state/n3/disk.img";
+    let disks = "new1.img state/n3/disk.img";
     let salvage = format!("'{program}' salvage {disks} --fs dev --to saved");
     sh(cluster.dir(), &salvage);
     sh(cluster.dir(), "diff -r model saved/dev/keep");

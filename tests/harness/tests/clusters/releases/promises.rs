@@ -2,6 +2,7 @@
 //! stored, and the exit codes. The tests need root and /dev/fuse. `ci` runs them.
 
 use crate::common::{SOON, pulsar, refused, soon};
+use crate::disks::thin::{carried, run_job};
 use crate::releases::json_keys;
 use harness::cluster::{Options, Output, RealCluster, run, sh};
 use std::fs;
@@ -170,6 +171,26 @@ fn the_cluster_with_scoped_snapshots_opens() {
     let files = sh(&cluster.mount(3), "cat project/changed project/moved moved");
     assert_eq!(files, "old\nleft\nleft\n");
     cluster.fsck(3);
+    trim_on_old_disks(&cluster);
+}
+
+/// The stored disks must grow first, because each of their mirrors is only one region.
+fn trim_on_old_disks(cluster: &RealCluster) {
+    sh(cluster.dir(), "truncate -s 9G state/n[23]/disk.img");
+    for node in [2, 3] {
+        pulsar(cluster, node, &["disk", "grow", &format!("d{node}")]);
+    }
+    run_job(cluster, "media", "first", 24);
+    pulsar(cluster, 1, &["fs", "trim", "media"]);
+    let mirrors = carried(&cluster.disk(3)).mirrors;
+    assert!(mirrors.values().any(|one| one.is_thin()), "{mirrors:?}");
+
+    run_job(cluster, "media", "second", 6);
+    pulsar(cluster, 2, &["fsck", "media"]);
+    sh(
+        cluster.dir(),
+        "diff -r model media/keep; seq 9000 | cmp - media/album/track",
+    );
 }
 
 fn use_hold_and_replica(cluster: &RealCluster) {
