@@ -8,7 +8,7 @@
 use super::restore::mounts_of;
 use super::send::{ask, inner_path};
 use super::{DaemonChoice, inner_paths};
-use cluster::config::DirectoryId;
+use cluster::config::{DirectoryId, is_within};
 use daemon::control::client::Client;
 use daemon::control::transfer::Order;
 use daemon::mounts::table::mounted;
@@ -54,6 +54,15 @@ pub(super) enum Preference {
     Mount,
     /// A path begins at the root, if that is possible. Scripts for `--dir` rely on this.
     Root,
+}
+
+/// Where a command can still find a path that the live tree has lost.
+#[derive(Clone, Copy)]
+pub(super) enum Past<'a> {
+    /// In the snapshots with these names.
+    Snapshots(&'a [String]),
+    /// Among these paths of schedules, and above them.
+    Scheduled(&'a [String]),
 }
 
 /// A mount of this machine's daemon, or of one of its directories.
@@ -166,6 +175,34 @@ fn look_up(client: &Client, fs: &str, path: &Inner) -> Outcome<Option<FoundDirec
     expect_answer!(answer, Answer::Transfer(TransferReport::Directory(found)) => Ok(found))
 }
 
+/// Whether a command could act on a path, as a live directory or in its past.
+fn is_known(client: &Client, fs: &str, path: &Inner, past: Past) -> Outcome<bool> {
+    if look_up(client, fs, path)?.is_some() {
+        return Ok(true);
+    }
+
+    let snapshots = match past {
+        Past::Snapshots(names) => names,
+        Past::Scheduled(dirs) => {
+            return Ok(dirs.iter().any(|dir| is_within(dir.as_bytes(), &path.0)));
+        }
+    };
+    for snapshot in snapshots {
+        let order = Order::FindInSnapshot {
+            fs: fs.into(),
+            snapshot: snapshot.clone(),
+            path: path.clone(),
+        };
+        let answer = ask(client, order)?;
+        let found =
+            expect_answer!(answer, Answer::Transfer(TransferReport::Directory(found)) => found);
+        if found.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Fails unless a path on this machine leads to a directory that the daemon has found. Another node
 /// may have moved the directory of a bind, or another mount may cover it.
 fn require_same(local: &Path, mount: &Mount, found: Option<&Directory>) -> Outcome<()> {
@@ -238,6 +275,7 @@ pub(super) fn within(
     fs: &str,
     text: &Path,
     preference: Preference,
+    past: Past,
 ) -> Outcome<Inner> {
     match split(text)? {
         Some((own, path)) if own == fs => return Ok(path),
@@ -269,12 +307,11 @@ pub(super) fn within(
         return preferred;
     }
 
-    let exists = |path: &Inner| look_up(client, fs, path).map(|found| found.is_some());
+    let exists = |path: &Inner| is_known(client, fs, path, past);
     let choose = || -> Outcome<Inner> {
         if let Ok(preferred) = &preferred {
             let is_possible = if preference == Preference::Root && text.is_relative() {
-                // Nobody writes `.` for the root.
-                !preferred.0.is_empty() && (exists(preferred)? || !exists(&below)?)
+                exists(preferred)? || !exists(&below)?
             } else {
                 // The file itself may be one that only a snapshot has.
                 exists(&read(&mount.dir)?)?

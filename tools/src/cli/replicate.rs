@@ -1,7 +1,7 @@
 //! `pulsar replicate`: keeps copies of file systems at other sites.
 
 use super::consent::Consent;
-use super::directories::{self, Preference};
+use super::directories::{self, Past, Preference};
 use super::send::{ask, ask_text};
 use super::{DaemonChoice, Format, preview, role};
 use crate::show::json;
@@ -189,8 +189,19 @@ fn rate(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
+/// The path from the root that `--dir` means. A replication may have lost its directory, which the
+/// snapshot of its last run still has.
+fn resolve_dir(place: &DaemonChoice, fs: &str, dir: &std::path::Path) -> Outcome<String> {
+    let mut snapshots = super::snapshot::list(place, fs.into(), false)?.snapshots;
+    snapshots.retain(|snapshot| snapshot.held_by.is_some());
+    let names = Vec::from_iter(snapshots.into_iter().map(|snapshot| snapshot.name));
+    let past = Past::Snapshots(&names);
+    let inner = directories::within(&place.client()?, fs, dir, Preference::Root, past)?;
+    directories::as_text(&inner)
+}
+
 impl Orders {
-    fn order(self, client: &Client, start: Start, discards: bool) -> Outcome<Order> {
+    fn order(self, place: &DaemonChoice, start: Start, discards: bool) -> Outcome<Order> {
         let Orders {
             fs,
             target,
@@ -206,8 +217,7 @@ impl Orders {
             reset,
         } = self;
 
-        let dir = dir.map(|dir| directories::within(client, &fs, &dir, Preference::Root));
-        let dir = dir.map(|dir| directories::as_text(&dir?)).transpose()?;
+        let dir = dir.map(|dir| resolve_dir(place, &fs, &dir)).transpose()?;
 
         let target = target.to_string();
         let every_s = every.map(|every| every.as_secs());
@@ -523,14 +533,14 @@ pub(super) fn run(place: &DaemonChoice, command: ReplicateCommand) -> Outcome<u8
             orders,
             adopt: false,
             ..
-        } => orders.order(&client, Start::Plain, false)?,
+        } => orders.order(place, Start::Plain, false)?,
         ReplicateCommand::Add {
             orders,
             discard,
             consent,
             ..
         } => {
-            let order = orders.order(&client, Start::Adopt, discard)?;
+            let order = orders.order(place, Start::Adopt, discard)?;
             return tell_with_consent(&client, order, consent);
         }
         ReplicateCommand::Reverse {
@@ -538,7 +548,7 @@ pub(super) fn run(place: &DaemonChoice, command: ReplicateCommand) -> Outcome<u8
             discard,
             consent,
         } => {
-            let order = orders.order(&client, Start::Reverse, discard)?;
+            let order = orders.order(place, Start::Reverse, discard)?;
             return tell_with_consent(&client, order, consent);
         }
         ReplicateCommand::Promote { fs, consent } => {

@@ -11,7 +11,7 @@ pub(super) use unused::require_unused;
 
 use super::cluster::CHANGE;
 use super::consent::Consent;
-use super::directories::{self, Preference};
+use super::directories::{self, Past, Preference};
 use super::send::{ask, ask_text, inner_path};
 use super::{DaemonChoice, inner_paths, preview, snapshot_names};
 use crate::show::json;
@@ -488,11 +488,13 @@ pub(super) fn diff(
 ) -> Outcome<u8> {
     let (fs, from, to) = snapshot_names::sides(&fs, from, to)?;
     let client = place.client()?;
+    let sides = Vec::from_iter([&from].into_iter().chain(&to).cloned());
+    let past = Past::Snapshots(&sides);
     let dir = match dir {
         Some(dir) if dir.is_absolute() => {
-            directories::within(&client, &fs, &dir, Preference::Mount)?
+            directories::within(&client, &fs, &dir, Preference::Mount, past)?
         }
-        Some(dir) => directories::within(&client, &fs, &dir, Preference::Root)?,
+        Some(dir) => directories::within(&client, &fs, &dir, Preference::Root, past)?,
         None => Inner::default(),
     };
     let site = Site {
@@ -500,8 +502,7 @@ pub(super) fn diff(
         fs,
         scope: Scope { dir, only: None },
     };
-    let differences = site.diff((Some(from.clone()), to.clone()))?;
-    let sides = Vec::from_iter([from].into_iter().chain(to));
+    let differences = site.diff((Some(from), to))?;
     warn_of_left_out(place, &site.fs, &sides, &site.scope.dir.0)?;
     print(&differences, json)
 }
@@ -612,7 +613,8 @@ fn locate(
     dirs: &[&Path],
     path: &Path,
 ) -> Outcome<(Inner, Scope)> {
-    let located = directories::within(client, fs, path, Preference::Mount)?;
+    let past = Past::Snapshots(&[snapshot.into()]);
+    let located = directories::within(client, fs, path, Preference::Mount, past)?;
     scope_of(client, fs, snapshot, located).or_else(|why| {
         let linked = inner_paths::through_link(dirs, path);
         match linked.filter(|_| !directories::names_filesystem(path)) {

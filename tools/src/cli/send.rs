@@ -1,6 +1,6 @@
 //! `pulsar send`, and the calls to the daemon that all commands about streams share.
 
-use super::directories::{self, Preference};
+use super::directories::{self, Past, Preference};
 use super::{DaemonChoice, snapshot_names};
 use crate::show::progress::Bar;
 use clap::Args;
@@ -146,8 +146,9 @@ pub(super) fn run(place: &DaemonChoice, args: SendArgs) -> Outcome<u8> {
     let from = from
         .map(|from| snapshot_names::within(&fs, &from))
         .transpose()?;
+    let past = Past::Snapshots(std::slice::from_ref(&to));
     let scope = dir
-        .map(|dir| directories::within(&place.client()?, &fs, &dir, Preference::Root))
+        .map(|dir| directories::within(&place.client()?, &fs, &dir, Preference::Root, past))
         .transpose()?
         .map(|dir| Scope { dir, only: None });
     let usage = |text: String| Failure::new(text).code(EXIT_USAGE);

@@ -197,6 +197,15 @@ pub enum Order {
         /// The path within the file system.
         path: Path,
     },
+    /// Like [`Order::FindDirectory`], but in a snapshot, and for a file of any type.
+    FindInSnapshot {
+        /// The file system.
+        fs: String,
+        /// The name of the snapshot.
+        snapshot: String,
+        /// The path within the file system.
+        path: Path,
+    },
 }
 
 /// The arguments of `pulsar replicate add`. An omitted option stays as it is.

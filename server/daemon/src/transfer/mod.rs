@@ -387,6 +387,9 @@ impl Commands {
             Order::FindDirectory { fs, path } => report(TransferReport::Directory(
                 open(fs).await?.find_directory(path).await?,
             )),
+            Order::FindInSnapshot { fs, snapshot, path } => report(TransferReport::Directory(
+                open(fs).await?.find_in_snapshot(snapshot, path).await?,
+            )),
             Order::LastRevert { fs } => {
                 let revert = open(fs).await?.fs.disk().last_revert();
                 report(TransferReport::LastRevert(revert.epoch))

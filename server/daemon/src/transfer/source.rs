@@ -104,10 +104,24 @@ impl Opened {
     pub(super) async fn find_directory(&self, path: &Path) -> Outcome<Option<FoundDirectory>> {
         let found = self.find(None, path).await?;
         let directory = found.filter(|found| found.kind == FileKind::Directory);
-        Ok(directory.map(|found| FoundDirectory {
+        Ok(directory.map(|found| self.identify(&found)))
+    }
+
+    /// The file of any type at a path in a snapshot.
+    pub(super) async fn find_in_snapshot(
+        &self,
+        snapshot: &str,
+        path: &Path,
+    ) -> Outcome<Option<FoundDirectory>> {
+        let found = self.find(Some(&self.named(snapshot)?), path).await?;
+        Ok(found.map(|found| self.identify(&found)))
+    }
+
+    fn identify(&self, found: &Attributes) -> FoundDirectory {
+        FoundDirectory {
             number: self.fs.number_of(found.ino),
             id: found.directory_id(),
-        }))
+        }
     }
 
     async fn find(&self, snapshot: Option<&Snapshot>, path: &Path) -> Outcome<Option<Attributes>> {

@@ -1,7 +1,7 @@
 //! The option `--path`, which limits a snapshot or a schedule to some directories.
 
 use super::super::DaemonChoice;
-use super::super::directories::{self, Preference};
+use super::super::directories::{self, Past, Preference};
 use failure::Outcome;
 use std::path::PathBuf;
 
@@ -13,9 +13,13 @@ pub(super) fn resolve(place: &DaemonChoice, fs: &str, paths: &[PathBuf]) -> Outc
     }
 
     let client = place.client()?;
+    let schedules = super::list(place, fs.into(), false)?.scoped_schedules;
+    let scheduled = Vec::from_iter(schedules.into_iter().flat_map(|schedule| schedule.paths));
+    let past = Past::Scheduled(&scheduled);
+
     let mut inside = Vec::new();
     for path in paths {
-        let inner = directories::within(&client, fs, path, Preference::Mount)?;
+        let inner = directories::within(&client, fs, path, Preference::Mount, past)?;
         inside.push(directories::as_text(&inner)?);
     }
     Ok(reports::rules::scope_paths::normal_paths(&inside))

@@ -107,6 +107,18 @@ mkdir -p "n1$PWD/apps/wiki"; echo twin >"n1$PWD/apps/wiki/page"; pulsar snapshot
 pulsar send dev@twins --dir "$PWD/apps/wiki" 2>said | pulsar receive twin; grep twin twin/page; grep 'can mean' said
 refused 'can mean' pulsar snapshot restore dev@twins "$PWD/apps/wiki" --yes
 (cd n1/received; pulsar send dev@twins --dir apps/wiki) | pulsar receive relative; grep old relative/page
+(cd n1/received; pulsar send dev@twins --dir .) | pulsar receive dot; grep old dot/apps/wiki/page
+
+: That also holds once only a snapshot or a schedule has its directory.
+mkdir -p "n1$PWD/n1"; echo inner >"n1$PWD/n1/page"; pulsar snapshot create dev@gone
+pulsar quota set "dev:$PWD/apps/wiki" --files 100
+pulsar snapshot schedule dev --path "dev:$PWD/apps/wiki" --daily 1
+mv "n1$PWD/apps" n1/moved-apps; mv "n1$PWD/n1" n1/moved-n1; echo today >n1/apps/wiki/page
+refused 'can mean' pulsar snapshot restore dev@gone "$PWD/apps" --yes; grep today n1/apps/wiki/page
+refused 'can mean' pulsar snapshot diff dev@gone --dir "$PWD/apps"
+pulsar send dev@gone --dir "$PWD/n1" | pulsar receive gone; grep inner gone/page; test ! -e gone/apps
+refused 'can mean' pulsar snapshot schedule dev --path "$PWD/apps/wiki" --remove
+pulsar snapshot schedule dev --path "dev:$PWD/apps/wiki" --remove
 umount apps
 "#;
 
