@@ -89,6 +89,15 @@ pub(super) fn live(path: Inner, snapshot: &str) -> Inner {
     }
 }
 
+/// Where a file below the `.snapshots` of a directory lives, unless somebody has renamed it.
+pub(super) fn likely_live(path: &Inner) -> Option<Inner> {
+    let names = Vec::from_iter(path.names());
+    let is_snapshots = |name: &&[u8]| *name == fs::snapshot::DIRECTORY.as_bytes();
+    let at = names.iter().position(is_snapshots).filter(|at| *at > 0)?;
+    let kept = names[..at].iter().chain(names.get(at + 2..)?);
+    Some(kept.fold(Inner::default(), |above, name| above.join(name)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -127,6 +136,15 @@ mod tests {
             inner("home/file")
         );
         assert_eq!(through_link(&[&mount], dir.path()), None);
+    }
+
+    #[test]
+    fn exposed_files_suggest_their_live_path() {
+        let paths = ["home/.snapshots/a/x", ".snapshots/a/x", "home/.snapshots"];
+        assert_eq!(
+            paths.map(|path| likely_live(&inner(path).unwrap())),
+            [inner("home/x"), None, None]
+        );
     }
 
     #[test]

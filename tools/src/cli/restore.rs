@@ -632,7 +632,17 @@ fn scope_of(client: &Client, fs: &str, snapshot: &str, path: Inner) -> Outcome<(
         snapshot: snapshot.into(),
         path: path.clone(),
     };
-    let located = ask(client, order)?;
+    let located = ask(client, order).map_err(|mut why| {
+        // The directory may have had another name then, so only the user can choose.
+        if let Some(live) = inner_paths::likely_live(&path) {
+            let live = show_path(&live.0);
+            why.message += &format!(
+                "; for a file in the .snapshots of a directory, name its own path, such as \
+                 {fs}:{live}"
+            );
+        }
+        why
+    })?;
     let scope = expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => scope);
     Ok((path, scope))
 }
