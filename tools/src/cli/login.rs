@@ -10,6 +10,7 @@ use super::{DaemonChoice, directories};
 use clap::{Args, FromArgMatches};
 use daemon::control::transfer::Order;
 use failure::{Failure, Outcome, bail};
+use std::path::Path;
 
 /// sshd keeps the client's command here while it runs a forced one.
 const WANTED: &str = "SSH_ORIGINAL_COMMAND";
@@ -47,8 +48,9 @@ fn words(command: &str) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// The arguments of a command, if a key that is restricted to a directory may run it.
-fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
+/// The arguments of a command, if a key that is restricted to a directory may run it. The key
+/// has that directory as `spelling`.
+fn confine(command: &str, dir: &Path, spelling: &Path) -> Outcome<ReceiveArgs> {
     let refusal = || {
         Failure::new(format!(
             "this key may only run 'pulsar receive' for {}",
@@ -65,7 +67,7 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
         .map_err(|_| refusal())?;
 
     // The source chooses the links in the copy, so a path below the directory could lead anywhere.
-    if args.dir != dir || args.empty_aside {
+    if (args.dir != dir && args.dir != spelling) || args.empty_aside {
         return Err(refusal());
     }
 
@@ -78,13 +80,12 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
 }
 
 pub(super) fn receive(place: &DaemonChoice, args: &ReceiveArgs) -> Outcome<u8> {
+    let spelling = &args.dir;
     let mut args = args.clone();
     args.dir = directories::on_this_machine(place, &args.dir)?;
     if args.login.restrict {
-        return receive::run(
-            place,
-            &confine(&std::env::var(WANTED).unwrap_or_default(), &args.dir)?,
-        );
+        let command = std::env::var(WANTED).unwrap_or_default();
+        return receive::run(place, &confine(&command, &args.dir, spelling)?);
     }
 
     if args.login.demote {
@@ -106,13 +107,15 @@ mod tests {
 
     #[test]
     fn a_restricted_key_only_receives() {
-        let run = |command| confine(command, std::path::Path::new("/srv/a b's"));
+        let dir = Path::new("/srv/a b's");
+        let run = |command| confine(command, dir, Path::new("data:/copy"));
         for command in [
+            "pulsar receive data:/copy",
             r"pulsar receive --json --force '/srv/a b'\''s'",
             r"'/opt/my pulsar' receive --state /srv/a\ b\'s/",
         ] {
             assert!(
-                run(command).is_ok_and(|args| args.login.restrict),
+                run(command).is_ok_and(|args| args.login.restrict && args.dir == dir),
                 "{command}"
             );
         }
@@ -122,6 +125,7 @@ mod tests {
             "sh",
             "pulsar snapshot delete copy ..",
             "pulsar receive /srv",
+            "pulsar receive data:/copy/link",
             r"pulsar receive '/srv/a b'\''s/link'",
             r"pulsar receive '/srv/a b'\''s/..'",
             r"pulsar receive '/srv/a b'\''s' ; sh",
