@@ -8,7 +8,7 @@
 //! - Each wait has a limit, and a daemon that stops without its machine waits for nobody.
 //! - If the quorum ends, no node closes its disks before all that leave with it have flushed. The
 //!   leader declares none of them dead, so all copies stay current.
-//! - Only the command's own order switches a machine off. No node passes it on.
+//! - Only an order from the command's own node switches a machine off. No other passes it on.
 //!
 //! Excludes: the steps of the daemon's stop (`life::stop`).
 
@@ -98,6 +98,8 @@ struct Sighting {
 pub(crate) struct Shutdown {
     /// Whether `pulsar shutdown` has reached this node.
     is_ordered: AtomicBool,
+    /// Whether that command ran on this node.
+    is_commanding: AtomicBool,
     stage: Mutex<ShutdownStage>,
     companions: Mutex<Vec<NodeId>>,
     sightings: Mutex<VecMap<NodeId, Sighting>>,
@@ -171,6 +173,10 @@ impl Commands {
                  after you have unmounted on all of them"
             );
         }
+
+        // The others give up their services at once, and none may move here meanwhile.
+        self.services.begin_close();
+        self.shutdown.is_commanding.store(true, Ordering::Relaxed);
 
         // A node that counts as down may be starting, so it gets the order too.
         let me = self.node.cluster().local();
@@ -288,9 +294,29 @@ impl Commands {
         }
     }
 
+    /// A node that has missed the order would never become quiet, and all others would wait for it.
+    async fn repeat_order(&self, reports: &VecMap<NodeId, ShutdownReport>) {
+        let mut unaware = Vec::new();
+        for (node, report) in reports {
+            if report.stage == ShutdownStage::Running {
+                unaware.push(*node);
+            }
+        }
+        if !unaware.is_empty() {
+            let order = json!(ShutdownQuestion::Order);
+            let base = &self.node.base;
+            base.ask_about_shutdown(&unaware, order, ORDER_TIME_MAX)
+                .await;
+        }
+    }
+
     /// Asks the other nodes, and applies the rule. A shutdown counts as recent for `limit`.
     async fn look_at_others(&self, limit: Duration) -> Verdict {
         let reports = self.exchange_reports().await;
+        if self.shutdown.is_commanding.load(Ordering::Relaxed) {
+            self.repeat_order(&reports).await;
+        }
+
         let config = self.node.config();
         let is_ordered = self.shutdown.is_ordered.load(Ordering::Relaxed);
         let sightings = self.shutdown.sightings.lock();
