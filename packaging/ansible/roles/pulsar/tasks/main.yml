@@ -35,6 +35,7 @@
   loop: "{{ groups[pulsar_group] }}"
   when: inventory_hostname == ansible_play_batch[0]
   ignore_unreachable: true
+  failed_when: false
   register: pulsar_settings
 
 - name: Tell all hosts of them
@@ -45,8 +46,20 @@
     pulsar_answers: "{{ pulsar_settings.results | selectattr('stat', 'defined') | list }}"
   run_once: true
 
+# A node that passed for a new host would be upgraded out of turn.
+- name: Require an answer from this host
+  ansible.builtin.assert:
+    that: inventory_hostname not in pulsar_silent
+    fail_msg: Cannot tell whether this host is a node. Check that each host has ssh, Python and sudo.
+    quiet: true
+
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
+
+- name: Check the disks of a new host
+  ansible.builtin.import_tasks: blank.yml
+  vars:
+    pulsar_new_disks: "{{ [] if pulsar_was_node else pulsar_disks }}"
 
 - name: Form the cluster
   ansible.builtin.import_tasks: cluster.yml

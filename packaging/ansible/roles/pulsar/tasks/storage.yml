@@ -40,6 +40,11 @@
       changed_when: false
       check_mode: false
 
+    - name: Check these disks
+      ansible.builtin.import_tasks: blank.yml
+      vars:
+        pulsar_new_disks: "{{ pulsar_lacking.stdout_lines | default([]) }}"
+
     - name: Add these disks
       ansible.builtin.command:
         argv: ["{{ pulsar_program }}", disk, add, --, "{{ item }}"]

@@ -76,6 +76,10 @@ all() {
     cksum used?.img >sums
     write_inventory 1:/dev/used "${three[@]:1}"
     is_refused ext4 --limit n1
+    add_disk 1 sealed
+    echo secret | dd of=sealed1.img bs=1M seek=1023 conv=notrunc status=none
+    write_inventory 1:/dev/sealed "${three[@]:1}"
+    is_refused '/dev/sealed is not blank' --limit n1
 
     write_inventory "${three[@]}"
     succeeds --check
