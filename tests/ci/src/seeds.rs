@@ -98,7 +98,8 @@ const FRESH: [(&str, u64, [u64; 3]); 2] = [
 ];
 
 /// These take long.
-const LONG: [&str; 19] = [
+const LONG: [&str; 20] = [
+    "--costs-of-maps",
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",

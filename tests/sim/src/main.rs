@@ -422,26 +422,58 @@ fn costs(nodes: usize) -> Result<(), String> {
 
 /// The maps may raise a count by this much.
 const MAPS_PERCENT_MAX: f64 = 3.0;
+/// The epoch of a refill may add so much to each of `JobCost::counts`.
+const REFILL_COSTS_MAX: [u64; 4] = [60, 10, 0, 0];
+/// On disks of 4 GiB, the stream meets a refill halfway.
+const TINY_DISK_REGIONS: u64 = 68;
+/// Disks of 272 GiB.
+const USUAL_DISK_REGIONS: u64 = 4352;
 
-fn costs_of_maps() -> Result<(), String> {
-    let mut has_grown = false;
-    for is_aged in [false, true] {
-        let [plain, mapped] = [false, true].map(|has_maps| maps::run(Pool { is_aged, has_maps }));
-        let pool = if is_aged { "aged" } else { "new" };
-        for (plain, mapped) in plain?.into_iter().zip(mapped?) {
-            for ((what, before), (_, after)) in plain.counts().into_iter().zip(mapped.counts()) {
-                let percent = 100.0 * (after as f64 - before as f64) / before.max(1) as f64;
-                let job = plain.job;
-                println!("{pool} pool, {job}: {after} {what} for {before} ({percent:+.1} %)");
-                has_grown |= percent > MAPS_PERCENT_MAX;
+/// Prints the counts of the jobs with and without maps. Returns the names of those that have grown.
+fn grown_counts(is_aged: bool, disk_regions: u64) -> Result<Vec<&'static str>, String> {
+    let [plain, mapped] = [false, true].map(|has_maps| {
+        maps::run(Pool {
+            is_aged,
+            has_maps,
+            disk_regions,
+        })
+    });
+    let age = if is_aged { "aged" } else { "new" };
+    println!("{age} pool on disks of {disk_regions} regions:");
+
+    let mut grown = Vec::new();
+    for (plain, mapped) in plain?.into_iter().zip(mapped?) {
+        let pairs = plain.counts().into_iter().zip(mapped.counts());
+        for (((what, before), (_, after)), refill) in pairs.zip(REFILL_COSTS_MAX) {
+            let percent =
+                |count: u64| 100.0 * (count as f64 - before as f64) / before.max(1) as f64;
+            let job = plain.job;
+            println!(
+                "  {job}: {after} {what} for {before} ({:+.1} %)",
+                percent(after)
+            );
+            if percent(after.saturating_sub(mapped.epochs * refill)) > MAPS_PERCENT_MAX {
+                grown.push(what);
             }
         }
     }
+    Ok(grown)
+}
 
-    if has_grown {
-        Err("the maps cost too much".into())
-    } else {
+fn costs_of_maps() -> Result<(), String> {
+    let mut grown = grown_counts(true, USUAL_DISK_REGIONS)?;
+
+    // A file spans several of these tiny mirrors, which costs messages and seeks. But no block may
+    // be written twice.
+    for is_aged in [false, true] {
+        let on_tiny_disks = grown_counts(is_aged, TINY_DISK_REGIONS)?;
+        grown.extend(on_tiny_disks.into_iter().filter(|what| *what == "KiB"));
+    }
+
+    if grown.is_empty() {
         Ok(())
+    } else {
+        Err(format!("the maps cost too many {}", grown.join(", ")))
     }
 }
 

@@ -6,6 +6,7 @@ use crate::{in_virtual_time, trims};
 use cluster::{BLOCK_SIZE, Channel};
 use fs::ops::data::{Allocate, At, Payload};
 use fs::{Caller, FileSystem, Ino, NewNode};
+use mirror::REGION_BLOCKS;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -27,6 +28,8 @@ pub struct Pool {
     pub is_aged: bool,
     /// Whether all copies are scattered, and each emptying has ended with a trim.
     pub has_maps: bool,
+    /// The size of each disk. The mirrors, and the steps of the growth, are fractions of it.
+    pub disk_regions: u64,
 }
 
 /// The counts of a job, for all nodes and disks together.
@@ -42,6 +45,8 @@ pub struct JobCost {
     pub bytes: u64,
     /// The time that the calls cost the disks. It follows from their seeks, flushes and bytes.
     pub busy: Duration,
+    /// The epochs that have begun, each for a refill.
+    pub epochs: u64,
 }
 
 impl JobCost {
@@ -106,6 +111,7 @@ async fn measure(
     for disk in &disks {
         disk.reset_counts();
     }
+    let first_epoch = world.newest().epoch;
     work.await?;
     sleep(REST).await;
 
@@ -116,6 +122,7 @@ async fn measure(
         flushes: counts().map(|own| own.flushes).sum(),
         bytes: counts().map(|own| own.bytes_read + own.bytes_written).sum(),
         busy: counts().map(|own| own.booked).sum(),
+        epochs: world.newest().epoch.0 - first_epoch.0,
     })
 }
 
@@ -170,6 +177,7 @@ pub fn run(pool: Pool) -> Result<[JobCost; 4], String> {
     in_virtual_time(async {
         let mut options = WorldOptions::new(1, 3);
         trims::shape(&mut options);
+        options.disk_blocks = pool.disk_regions * u64::from(REGION_BLOCKS);
         options.diskless = 1;
         options.has_defaults = true;
         options.rotating_percent = 100;
