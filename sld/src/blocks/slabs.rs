@@ -61,7 +61,8 @@ impl Pages {
 
             let slab = vec![0_u8; (SLAB_PAGES + 1) * BLOCK_SIZE].leak();
             let start = slab.as_ptr().addr().wrapping_neg() % BLOCK_SIZE;
-            let pages = slab[start..].chunks_exact_mut(BLOCK_SIZE);
+            let (pages, _) = slab[start..].as_chunks_mut::<BLOCK_SIZE>();
+            let pages = pages.iter_mut().map(|page| page.as_mut_slice());
             self.blank.extend(pages.take(SLAB_PAGES));
             self.free += SLAB_PAGES;
         }
