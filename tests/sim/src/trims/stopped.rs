@@ -4,7 +4,7 @@
 use super::mount_of;
 use crate::bay::Device;
 use crate::world::World;
-use cluster::config::{CopyMap, MemberState};
+use cluster::config::{Config, CopyMap, MemberState};
 use cluster::{BlockNo, MirrorId};
 use mirror::{DiskReader, Kind, OfflineBlock, REGION_BLOCKS, config_copy};
 use std::sync::Arc;
@@ -17,11 +17,12 @@ const READ_BLOCKS: usize = 256;
 pub(crate) async fn check(world: &mut World) -> Result<(), String> {
     for node in 0..world.len() {
         for device in world.bay(node).all() {
+            let config = once_carried(world, node).await;
             let image = device.fork();
             for half in image.halves() {
                 half.crash(world.rng.next_u64());
             }
-            let checked = check_disk(world, &image).await;
+            let checked = check_disk(world, &config, &image).await;
             checked.map_err(|what| format!("the stopped disk of n{}: {what}", node + 1))?;
         }
     }
@@ -29,9 +30,23 @@ pub(crate) async fn check(world: &mut World) -> Result<(), String> {
     Ok(())
 }
 
-async fn check_disk(world: &World, image: &Device) -> Result<(), String> {
-    let config = world.newest();
-    let Some(disk) = image.id(&config) else {
+/// Returns a configuration that a node has had the time to store on its disks. Even a cluster at
+/// rest gives empty space back.
+async fn once_carried(world: &World, node: usize) -> Arc<Config> {
+    let Some(running) = world.node(node) else {
+        return world.newest();
+    };
+    loop {
+        let config = running.config();
+        running.mirror().until_config_is_on_own_disks().await;
+        if running.config() == config {
+            return config;
+        }
+    }
+}
+
+async fn check_disk(world: &World, config: &Config, image: &Device) -> Result<(), String> {
+    let Some(disk) = image.id(config) else {
         return Ok(());
     };
 
