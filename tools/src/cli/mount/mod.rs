@@ -153,7 +153,9 @@ pub(super) fn run_as_remote(place: &DaemonChoice, args: MountArgs) -> Outcome<u8
     // Only here is a path the user's own: mount(8) turns some names into paths.
     let mut name = args.name.clone();
     let path = Path::new(&args.name);
-    if name.contains('/') && !directories::names_filesystem(path) && Location::of(path).is_ok() {
+    // A name may also lead to its own mount point, and nobody mounts a directory on itself.
+    let is_path = name.contains('/') && !directories::names_filesystem(path) && path != args.dir;
+    if is_path && Location::of(path).is_ok() {
         name = directories::find(&place.client()?, path)?.source()?;
     }
 
