@@ -83,8 +83,8 @@ impl ForeignChanges {
         }
     }
 
-    /// Takes over the files that the previous daemon has watched.
-    pub(super) fn restore(&self, facts: &[Fact], may_have_dirty_pages: impl Fn(u64) -> bool) {
+    /// Takes over the files that the previous daemon has watched, if a foreign change can harm them.
+    pub(super) fn restore(&self, facts: &[Fact], is_at_risk: impl Fn(u64) -> bool) {
         for &fact in facts {
             let Fact::Watched {
                 node,
@@ -95,7 +95,7 @@ impl ForeignChanges {
                 continue;
             };
             let baseline = Baseline::Inherited { version, changed };
-            self.watch(node, baseline, || may_have_dirty_pages(node));
+            self.watch(node, baseline, || is_at_risk(node));
             match self.files.lock().get_mut(&node) {
                 Some(file) if file.noted.is_none() => file.noted = Some(fact),
                 _ => self.mount_state.erase(fact),
@@ -107,7 +107,7 @@ impl ForeignChanges {
             if let Fact::Stamp { node, changed } = fact {
                 let version = u64::MAX;
                 let baseline = Baseline::Inherited { version, changed };
-                self.watch(node, baseline, || may_have_dirty_pages(node));
+                self.watch(node, baseline, || is_at_risk(node));
             }
         }
     }

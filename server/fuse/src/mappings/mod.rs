@@ -196,8 +196,6 @@ impl Mappings {
 
     /// Takes over the files that the previous daemon has watched, after their handles.
     pub(crate) fn restore_watched(&self, facts: &[Fact], cache: &KernelCache) {
-        let may_be_dirty = |node| self.may_have_dirty_pages(node, cache);
-        self.foreign_changes.restore(facts, may_be_dirty);
         for &fact in facts {
             match fact {
                 Fact::Stored { node } if self.may_be_mapped(node) => self.set_stores(node, true),
@@ -206,6 +204,10 @@ impl Mappings {
                 _ => {}
             }
         }
+
+        // A foreign change overtakes a program's stores even if a purge has taken their pages.
+        let is_at_risk = |node| self.has_stores(node) || self.may_have_dirty_pages(node, cache);
+        self.foreign_changes.restore(facts, is_at_risk);
     }
 }
 

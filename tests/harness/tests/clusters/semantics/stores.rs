@@ -288,13 +288,15 @@ impl Drop for Mapper {
 
 /// Lets the second node's programs overtake those of the first, which is away meanwhile.
 fn overtake(cluster: &RealCluster, leave: impl Fn(), come_back: impl Fn()) {
-    let names = ["held", "changed", "hidden", "read", "synced", "shared"];
+    let names = [
+        "held", "changed", "purged", "hidden", "read", "synced", "shared",
+    ];
     let path = |node, name| cluster.mount(node).join(name);
     for name in names {
         write_synced(&path(1, name), &[0; PAGE]);
     }
     let mut partner = Mapper::start(&path(2, "shared"));
-    let [held, changed, hidden, read, synced, shared] = &mut names.map(|name| {
+    let [held, changed, purged, hidden, read, synced, shared] = &mut names.map(|name| {
         let mut mapper = Mapper::start(&path(1, name));
         if name != "hidden" {
             assert_eq!(mapper.run("page[0] = 1"), "done");
@@ -305,15 +307,25 @@ fn overtake(cluster: &RealCluster, leave: impl Fn(), come_back: impl Fn()) {
     });
     assert_eq!(synced.run("page.flush()"), "done");
     assert_eq!(hidden.run("page[0] = 1"), "done");
+    // This takes the first node's pages away, but its program has still synced no store.
+    let writer = File::options().write(true).open(path(3, "purged"));
+    let mut writer = writer.expect("it opens");
+    writer.write_all(&[1, 0, 7]).expect("a write");
+    writer.sync_all().expect("fsync");
+    drop(writer);
     // The mount notes each epoch within this time.
     std::thread::sleep(Duration::from_secs(1));
+    // The mount tells its successor of the missing pages at the next look-up.
+    fs::metadata(path(1, "purged")).expect("it exists");
 
     leave();
     let mut rivals = ["held", "hidden", "synced"].map(|name| Mapper::start(&path(2, name)));
-    assert_eq!(
-        Mapper::start(&path(2, "changed")).run("page[1] = 2; page.flush()"),
-        "done"
-    );
+    for name in ["changed", "purged"] {
+        let mut passer_by = Mapper::start(&path(2, name));
+        assert_eq!(passer_by.run("page[1] = 2; page.flush()"), "done");
+        passer_by.0.kill().expect("a signal");
+        passer_by.0.wait().expect("it ends");
+    }
     assert_eq!(partner.run("page[1] = 2; page.flush()"), "done");
     assert_eq!(fs::read(path(2, "read")).expect("a read")[0], 1);
     come_back();
@@ -321,7 +333,7 @@ fn overtake(cluster: &RealCluster, leave: impl Fn(), come_back: impl Fn()) {
     // The mount judges the file before it admits this, because the stores may guard other files.
     let change = "os.mkdir(sys.argv[1] + '.new')";
     assert_eq!(held.run(change), libc::EIO.to_string());
-    for overtaken in [held, changed, hidden] {
+    for overtaken in [held, changed, purged, hidden] {
         overtaken.assert_stopped(cluster);
     }
     let innocents = [read, synced, shared].into_iter().chain(&mut rivals);
