@@ -21,6 +21,9 @@ pub const ACCESS: &[u8] = b"system.posix_acl_access";
 /// Attribute of a directory, with the list that new files in it inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
+/// The bits of a mode that a list can withhold from some users.
+pub(crate) const GROUP_AND_OTHERS: u16 = 0o077;
+
 const VERSION: u32 = 2;
 const HEAD: usize = 4;
 const ENTRY: usize = 8;
@@ -150,6 +153,23 @@ impl Acl {
             .unwrap_or(0)
     }
 
+    /// The bits of the group and of the others that some user of that class lacks. A mode without
+    /// them grants nobody more than the list does.
+    pub fn withheld(&self, owner: u32) -> u16 {
+        let common = |applies: &dyn Fn(&Entry) -> bool| {
+            let entries = self.entries.iter().filter(|entry| applies(entry));
+            entries.fold(7, |bits, entry| bits & entry.perm)
+        };
+        // A named user can be in either class. A member of the owning group has at least that
+        // group's rights, whichever other groups it has.
+        let is_named_user = |entry: &Entry| entry.tag == USER && entry.id != owner;
+        let is_named = |entry: &Entry| is_named_user(entry) || entry.tag == GROUP;
+        let group = common(&|entry| is_named_user(entry) || entry.tag == GROUP_OBJ);
+        let has_named = self.entries.iter().any(is_named);
+        let other = common(&|entry| is_named(entry) || has_named && entry.tag == MASK);
+        !(group << 3 | other) & GROUP_AND_OTHERS
+    }
+
     /// Encodes the list.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
@@ -245,6 +265,29 @@ mod tests {
         (MASK, 6, NO_ID),
         (OTHER, 4, NO_ID),
     ];
+
+    #[test]
+    fn a_narrowed_mode_grants_nobody_more() {
+        for bits in 0..1 << 15 {
+            let perm = |index: u16| bits >> (3 * index) & 7;
+            let bytes = acl(&[
+                (USER_OBJ, 7, NO_ID),
+                (USER, perm(0), 2),
+                (GROUP_OBJ, perm(1), NO_ID),
+                (GROUP, perm(2), 20),
+                (MASK, perm(3), NO_ID),
+                (OTHER, perm(4), NO_ID),
+            ]);
+            let list = Acl::decode(&bytes).unwrap().unwrap();
+            let shown = list.mode(0) as u16 & !list.withheld(1);
+            let least = |memberships: [&[u32]; 2]| {
+                let granted = |uid| memberships.map(|groups| list.grants((1, 10), uid, groups));
+                [2, 3].into_iter().flat_map(granted).fold(7, |a, b| a & b)
+            };
+            assert_eq!(shown >> 3 & 7, least([&[10], &[10, 20]]));
+            assert_eq!(shown & 7, least([&[], &[20]]));
+        }
+    }
 
     #[test]
     fn access_lists_are_parsed_strictly() {

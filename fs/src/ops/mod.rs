@@ -46,6 +46,7 @@ mod attributes;
 mod bulk;
 mod bulk_unlinks;
 pub mod data;
+mod enclosing;
 mod fingerprint;
 mod flags;
 mod half_made;

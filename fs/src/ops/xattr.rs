@@ -25,19 +25,18 @@ use crate::store::inode::{
     APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IMMUTABLE, Inode,
 };
 use crate::store::transaction::{Duty, Source, Transaction};
+use crate::store::xattr_records::{RECORD_HEAD, records};
 use crate::{FileSystem, FsError, Ino, Result, acl};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, VecMap};
 use nix::libc;
 use sld::{After, Kind, WriteId};
 
-/// Maximum length of a value.
-pub const VALUE_MAX: usize = 64 * 1024;
+pub use crate::store::xattr_records::VALUE_MAX;
+
 /// Offset and maximum length of the stream's part in a block.
 const STREAM_AT: usize = ATTRIBUTES_AT + 8;
 const STREAM_LEN: usize = BLOCK_SIZE - STREAM_AT;
-/// Size of a record without its name and value.
-const RECORD_HEAD: usize = 5;
 
 /// Supported namespaces, besides that of the access control lists.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
@@ -78,30 +77,6 @@ fn check_name(name: &[u8]) -> Result<()> {
         Some(_) => Err(FsError::Invalid("an attribute without a name")),
         None => Err(FsError::NotSupported),
     }
-}
-
-/// The names and the values in a stream, in its order.
-fn records(mut stream: Bytes, at: BlockNo) -> Result<Vec<(Vec<u8>, Bytes)>> {
-    let mut records = Vec::new();
-    let bad = || FsError::corrupt(at, "damaged extended attributes");
-    while !stream.is_empty() {
-        if stream.len() < RECORD_HEAD {
-            return Err(bad());
-        }
-
-        let name_len = usize::from(stream[0]);
-        let value_len = get_u32(&stream, 1) as usize;
-        if value_len > VALUE_MAX || stream.len() < RECORD_HEAD + name_len + value_len {
-            return Err(bad());
-        }
-
-        let name = stream.slice(RECORD_HEAD..RECORD_HEAD + name_len).to_vec();
-        let value = stream.slice(RECORD_HEAD + name_len..RECORD_HEAD + name_len + value_len);
-        records.push((name, value));
-        stream = stream.slice(RECORD_HEAD + name_len + value_len..);
-    }
-
-    Ok(records)
 }
 
 fn parse(stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {

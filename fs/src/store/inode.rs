@@ -423,6 +423,20 @@ pub struct Attributes {
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
+    /// The bits of the mode that the access list withholds from some users. See
+    /// [`crate::acl::Acl::withheld`].
+    #[serde(skip)]
+    pub withheld: u16,
+}
+
+/// See [`Attributes::withheld`]. A list that lies outside the inode's block would cost a read, so
+/// it counts as withholding everything.
+fn withheld(flags: u32, owner: u32, inline: impl FnOnce() -> Bytes) -> u16 {
+    if flags & HAS_ACCESS_ACL == 0 {
+        return 0;
+    }
+    let list = super::xattr_records::access_list_in(&inline());
+    list.map_or(crate::acl::GROUP_AND_OTHERS, |list| list.withheld(owner))
 }
 
 /// The fields of an inode from which `stat` derives its links and sizes.
@@ -582,6 +596,7 @@ impl Inode {
             ctime: self.ctime,
             btime: self.btime,
             data_version: self.data_version,
+            withheld: withheld(self.flags, self.uid, || self.attributes_inline.clone()),
         }
     }
 

@@ -15,3 +15,4 @@ pub mod receivers;
 pub(crate) mod shares;
 pub(crate) mod sweep;
 pub mod transaction;
+pub(crate) mod xattr_records;

@@ -146,7 +146,17 @@ impl StoredInode {
             ctime: time_at(bytes, offset::CTIME),
             btime: time_at(bytes, offset::BTIME),
             data_version: get_u64(bytes, offset::DATA_VERSION),
+            withheld: super::withheld(self.flags(), get_u32(bytes, offset::UID), || {
+                self.attributes_inline()
+            }),
         }
+    }
+
+    /// See [`Inode::attributes_inline`].
+    fn attributes_inline(&self) -> Bytes {
+        let length = |at| length_at(&self.bytes, at);
+        let at = TAIL_AT + length(offset::PARENTS) * PARENT_LEN + length(offset::OVERFLOW) * 8;
+        self.bytes.slice(at..at + length(offset::ATTRIBUTE_LEN))
     }
 
     /// Decodes all of the inode.

@@ -203,6 +203,7 @@ impl View {
                 ctime: fs::Time::default(),
                 btime: fs::Time::default(),
                 data_version: 0,
+                withheld: 0,
             })
     }
 
