@@ -11,7 +11,7 @@ mod last_uses;
 mod record;
 
 pub use courtesy::{COURTESY_TIME, Courtesy};
-pub use grants::{Grant, Granted};
+pub use grants::{Grant, GrantSet, Granted};
 pub use last_uses::LastUses;
 pub(crate) use record::GrantRecord;
 pub use record::{GrantStore, MemoryGrants};

@@ -179,6 +179,37 @@ impl Grants {
     }
 }
 
+/// A bounded set of grants without dates. Once it has overflowed, it conflicts with every lock.
+#[derive(Clone, Debug)]
+pub struct GrantSet(Grants);
+
+impl Default for GrantSet {
+    fn default() -> Self {
+        let mut grants = Grants::default();
+        grants.begin_epoch(Epoch(1));
+        GrantSet(grants)
+    }
+}
+
+impl GrantSet {
+    /// Adds a grant. Returns whether that has changed the set.
+    pub fn add(&mut self, grant: Grant) -> bool {
+        let is_complete = self.0.known_after() == Some(Epoch(0));
+        is_complete && self.0.note(grant).is_some()
+    }
+
+    /// All grants, or none after an overflow.
+    pub fn list(&self) -> Vec<Grant> {
+        self.0.after(Epoch(0)).unwrap_or_default()
+    }
+
+    /// Whether one of the grants may conflict with a lock.
+    pub fn may_conflict(&self, lock: Grant) -> bool {
+        let granted = Granted::of([self.0.after(Epoch(0))]);
+        !granted.is_complete || !granted.conflicts([lock].into_iter()).is_empty()
+    }
+}
+
 /// The ranges of one target and kind, each with the last epoch of its grant. The oldest come first.
 #[derive(Clone, Debug, Default)]
 struct Ranges(Vec<(Epoch, LockRange)>);

@@ -129,6 +129,7 @@ replies! {
     TimersReply((): ()) => Timers,
     UsersReply(about: UsersQuestion) => Users(about),
     UnmountedReply(about: (FsId, Revision)) => Unmounted(about),
+    RivalReply(about: (String, RivalNews)) => Rivals(about),
 }
 
 /// A question to a daemon.
@@ -193,6 +194,30 @@ pub(crate) enum Question {
     /// Pass this to the daemon's part in a shutdown, and reply when it has answered. It needs
     /// [`Level::GUARDS`].
     Shutdown(Value),
+    /// Take this news of the NFS server of a service. It needs [`Level::GUARDS`].
+    Rivals((String, RivalNews)),
+}
+
+/// News about the locks of an NFS server. See `mounts::rivals`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RivalNews {
+    /// It takes a lock in this epoch, so it still has all its other ones.
+    Locks(cluster::Epoch),
+    /// It has run a moment ago, in this epoch.
+    Runs(cluster::Epoch),
+    /// It has ended.
+    Ended,
+    /// Other mounts have got these locks, perhaps after its end.
+    Granted(Vec<Grant>),
+    /// Its successor has taken this lock during the grace period.
+    Reclaims(Grant),
+}
+
+/// Whether the lock of a [`RivalNews::Reclaims`] may have had a rival.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RivalReply {
+    pub has_rival: bool,
 }
 
 /// The directories on which a node has a file system mounted; `None` if it cannot tell now.

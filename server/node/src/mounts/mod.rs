@@ -12,6 +12,7 @@ mod listing;
 mod locks;
 mod open;
 mod programs;
+mod rivals;
 
 pub use caches::{CACHE_BYTES_MIN, Memory};
 pub use inode_numbers::{BeginningMount, MountSearch};
@@ -29,7 +30,7 @@ use reports::status::{MountInfo, Problem};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::OnceCell;
+use tokio::sync::{Notify, OnceCell};
 
 /// The longest time that the kernel may cache a reply.
 const LIFETIME_MAX: Duration = Duration::from_secs(1);
@@ -50,6 +51,8 @@ pub struct MountTopic {
     /// The problems of the mounts that the daemon has failed to restore, by their directories.
     dead_mounts: Mutex<BTreeMap<String, Problem>>,
     mount_promises: Arc<MountPromises>,
+    rivals: Mutex<rivals::Rivals>,
+    has_unsent_rivals: Notify,
 }
 
 impl MountTopic {
@@ -63,6 +66,8 @@ impl MountTopic {
             mounted: OnceLock::default(),
             dead_mounts: Mutex::default(),
             mount_promises: Arc::default(),
+            rivals: Mutex::default(),
+            has_unsent_rivals: Notify::new(),
         })
     }
 
@@ -73,12 +78,13 @@ impl MountTopic {
         })
     }
 
-    /// Starts the background tasks that serve the feeds of changes, and tell the leader whether
-    /// this node has mounts.
+    /// Starts the background tasks that serve the feeds of changes, tell the leader whether this
+    /// node has mounts, and tell the others of the rivals of NFS clients.
     pub(crate) fn start(self: &Arc<Self>) {
         self.base.spawn(self.base.feeds.clone().serve());
         self.base
             .spawn(listing::tell_of_mounts(Arc::downgrade(self)));
+        self.base.spawn(self.clone().send_rivals());
     }
 
     pub(crate) fn facts(&self) -> MountFacts {

@@ -78,6 +78,9 @@ impl Node {
             Question::Unmounted((fs, revision)) => {
                 self.mounts.answer_unmounted(fs, revision).seal()
             }
+            Question::Rivals((service, news)) => {
+                self.mounts.answer_about_rivals(&service, news).seal()
+            }
             Question::DeadDirectories(fs) => self.mounts.answer_dead_directories(fs).seal(),
             Question::Losses => {
                 let losses = self.damage.local_losses();
