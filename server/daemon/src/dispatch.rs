@@ -281,6 +281,11 @@ impl Commands {
             } => {
                 confirm(Box::pin(self.mounts.add_further(connection, &dir, options, &device)).await)
             }
+            Request::Borders(order) => {
+                let mounts = self.mounts.clone();
+                let work = in_full(async move { mounts.carry_out_border(order).await });
+                say(keep_alive(work, answers).await)
+            }
             Request::Remount { dir, options } => confirm(self.mounts.change(&dir, options).await),
 
             Request::Balance(action) => say(self.balance(action).await),

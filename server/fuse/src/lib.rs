@@ -47,14 +47,15 @@ pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};
 pub use mount::fusectl::{Connection, connection_in};
 pub use mount::{
     Begun, Child, Detached, MountOptions, SharedMount, TRANSFER_MAX, UnknownOption, Unmount,
-    allow_writes, begin, cover, is_disconnected, kernel_lacks, mount, open_fuse, remount,
-    remount_alone, replace, require_directory, share, split_options, unmount,
+    allow_writes, begin, cover, is_disconnected, kernel_lacks, mount, mount_plain, open_fuse,
+    remount, remount_alone, replace, require_directory, share, split_options, unmount,
 };
 pub use mount_state::{MountState, WritebackFailure};
 pub use outlive::decoders;
 pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{EndedMount, HeldRequests, InheritedMount};
-pub use requests::context::{OnLoss, StopDelegations};
+pub use requests::border::{Border, Share};
+pub use requests::context::{ConfirmLock, OnLoss, StopDelegations};
 pub use requests::hidden_root::HiddenRoot;
 pub use requests::sharing::{OnRefusal, Refusal, RefusedOpen, SharesMappings};
 pub use requests::tripwire::{OnSyncTrouble, SyncTrouble};

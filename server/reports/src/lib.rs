@@ -10,6 +10,7 @@
 
 pub mod alerts;
 pub mod answer;
+pub mod borders;
 pub mod check;
 pub mod compaction;
 pub mod consequences;

@@ -34,11 +34,22 @@ fn count(result: libc::ssize_t) -> io::Result<usize> {
 
 /// Identifies a file without a path: `struct file_handle`.
 #[repr(C)]
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handle {
     len: u32,
     kind: i32,
     bytes: [u8; 128],
+}
+
+impl Handle {
+    /// The number by which FUSE knows the inode. Unlike `st_ino`, it is not 1 for a hidden root's
+    /// child.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        let (words, _) = self.bytes.as_chunks::<4>();
+        let word = |index: usize| u64::from(u32::from_ne_bytes(words[index]));
+        word(0) << 32 | word(1)
+    }
 }
 
 /// The handle of a file (`name_to_handle_at`). It is valid on every node.

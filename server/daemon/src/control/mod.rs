@@ -374,6 +374,8 @@ pub enum Request {
     },
     /// Stop the programs of all nodes, and power their machines off.
     Shutdown,
+    /// Make, change or remove the mount of a file server.
+    Borders(reports::borders::BorderOrder),
 }
 
 impl Request {

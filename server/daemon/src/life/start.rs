@@ -495,11 +495,8 @@ fn commands(
     ssds: Arc<Ssds>,
 ) -> Arc<Commands> {
     let asked = Arc::downgrade(&mounts);
-    node.mounts.set_has_mounts(move || {
-        asked
-            .upgrade()
-            .is_some_and(|mounts| !mounts.list().is_empty())
-    });
+    node.mounts
+        .set_has_mounts(move || asked.upgrade().is_some_and(|mounts| mounts.serves_any()));
     mounts.answer_for_users();
     let searched = Arc::downgrade(&mounts);
     node.mounts

@@ -15,8 +15,10 @@
 //!
 //! Between two daemons, a descriptor keeper (`keep::fd_keeper`) holds the connection. The next
 //! daemon replaces a mount only if that connection has ended. `serve` runs the live mounts, and
-//! `report` describes them.
+//! `report` describes them. The mounts of file servers are the daemon's own, so the invariant does
+//! not cover them (`borders`).
 
+mod borders;
 pub mod keep;
 pub mod mount_points;
 mod record;
@@ -70,6 +72,8 @@ pub struct Mounts {
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, keep::holds::Hold>>>,
     servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
     pub(crate) blocklist: Arc<MountBlocklist>,
+    /// The directory with the mounts of file servers. Whoever changes them holds its lock.
+    borders: tokio::sync::Mutex<PathBuf>,
     detached: Mutex<report::writable::Detached>,
 }
 
@@ -143,6 +147,7 @@ impl Mounts {
             holds: Arc::default(),
             servers: tokio::sync::Mutex::default(),
             blocklist,
+            borders: settings.spare_dir().join("borders").into(),
             detached: Mutex::default(),
         })
     }
@@ -157,7 +162,12 @@ impl Mounts {
         !state.has_restored || !state.live.is_empty()
     }
 
-    /// The mounts that are served.
+    /// Whether it serves a mount, perhaps only that of a file server.
+    pub(crate) fn serves_any(&self) -> bool {
+        !self.state.lock().live.is_empty()
+    }
+
+    /// The mounts that are served, without those of file servers.
     pub fn list(&self) -> Vec<MountInfo> {
         self.forget_unmounted();
         let state = self.state.lock();
@@ -177,6 +187,6 @@ impl Mounts {
                 obstacle: report.obstacle,
             }),
         };
-        state.served().into_iter().map(describe).collect()
+        state.listed().into_iter().map(describe).collect()
     }
 }

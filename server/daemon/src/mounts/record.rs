@@ -169,15 +169,16 @@ pub(super) fn spare_file(spare_dir: &Path, identity: &Identity) -> PathBuf {
 
 /// Whether a stopped daemon left any mounts.
 pub fn are_left(state_dir: &Path) -> bool {
-    Record::read(&file(state_dir)).is_some_and(|record| !record.mounts.is_empty())
+    !recorded(state_dir).is_empty()
 }
 
-/// The directories of the mounts that the daemon serves or must restore.
+/// The directories of the users' mounts that the daemon serves or must restore.
 pub fn recorded(state_dir: &Path) -> Vec<PathBuf> {
     let record = Record::read(&file(state_dir)).unwrap_or_default();
     record
         .mounts
         .into_iter()
+        .filter(|mounted| !mounted.source().has_border)
         .map(|mounted| mounted.dir)
         .collect()
 }

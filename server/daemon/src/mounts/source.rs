@@ -1,8 +1,12 @@
-//! The source of a mount: a file system (`data`), or one of its snapshots (`data@NAME`).
+//! The source of a mount: a file system (`data`), one of its snapshots (`data@NAME`), or the shares
+//! of a file server (`data+shares`).
 
 use cluster::config::SnapshotPoint;
 use failure::{Failure, Outcome};
 use node::Node;
+
+/// Ends the source of a file server's mount. No search for a mount of the file system finds that.
+pub(super) const BORDER_SUFFIX: &str = "+shares";
 
 /// The file system or the snapshot that a mount shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,21 +15,23 @@ pub struct Source<'a> {
     pub fs: &'a str,
     /// The name of the snapshot, unless the mount shows the live files.
     pub snapshot: Option<&'a str>,
+    /// Whether the mount is that of a file server, and shows only its shares.
+    pub has_border: bool,
 }
 
 impl<'a> Source<'a> {
     /// Splits the text that `mount` has got.
     pub fn of(text: &'a str) -> Source<'a> {
-        text.split_once('@').map_or(
-            Source {
-                fs: text,
-                snapshot: None,
-            },
-            |(fs, name)| Source {
-                fs,
-                snapshot: Some(name),
-            },
-        )
+        let (fs, snapshot) = match text.split_once('@') {
+            Some((fs, name)) => (fs, Some(name)),
+            None => (text, None),
+        };
+        let bordered = fs.strip_suffix(BORDER_SUFFIX);
+        Source {
+            fs: bordered.unwrap_or(fs),
+            snapshot,
+            has_border: bordered.is_some(),
+        }
     }
 
     /// The number of the snapshot that has the name now.
@@ -33,6 +39,7 @@ impl<'a> Source<'a> {
         let Source {
             fs,
             snapshot: Some(name),
+            ..
         } = self
         else {
             return Ok(None);

@@ -189,6 +189,13 @@ impl Handles {
         )
     }
 
+    /// The open handles of one file.
+    pub(crate) fn of(&self, ino: u64) -> Vec<FileHandle> {
+        let files = self.files.lock();
+        let own = files.iter().filter(|(_, file)| **file == ino);
+        Vec::from_iter(own.map(|(handle, _)| FileHandle(*handle)))
+    }
+
     /// The number of the newest handle.
     pub(crate) fn last_opened(&self) -> u64 {
         self.opened.load(Ordering::SeqCst)

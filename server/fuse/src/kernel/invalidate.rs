@@ -269,6 +269,14 @@ enum Job {
     Refresh(u64, Revocation, oneshot::Sender<Refresh>),
 }
 
+/// The nodes that the kernel has with generation 0. They differ in the mount of a file server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Roots {
+    /// The kernel always has this one.
+    pub(crate) of_mount: INodeNo,
+    pub(crate) of_file_system: INodeNo,
+}
+
 /// The notifier of one mount. Its threads end when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Invalidator {
@@ -318,7 +326,7 @@ impl Invalidator {
         cache: &Arc<KernelCache>,
         quiescer: &Arc<Quiescer>,
         directory: Option<PathBuf>,
-        root: INodeNo,
+        roots: Roots,
         runtime: Handle,
     ) -> io::Result<Self> {
         let numbers = cache.mount_state.numbers();
@@ -347,7 +355,7 @@ impl Invalidator {
                             cache,
                             probe,
                             thread,
-                            root,
+                            roots,
                         };
                         lane.run(jobs, &quiescer);
                     }
@@ -706,8 +714,7 @@ struct Lane {
     cache: Arc<KernelCache>,
     probe: Arc<Probe>,
     thread: u32,
-    /// The file system's root, which the kernel has with generation 0.
-    root: INodeNo,
+    roots: Roots,
 }
 
 impl Lane {
@@ -736,7 +743,7 @@ impl Lane {
                     let _ = done.send(());
                 }
                 Job::Greet(done) => {
-                    let _ = done.send(self.probe.ask(self.root.0, 0).map(drop));
+                    let _ = done.send(self.probe.ask(self.roots.of_mount.0, 0).map(drop));
                 }
                 // A purge could wait for the page of a request at the quiescer, in each attempt to
                 // shut it.
@@ -763,7 +770,7 @@ impl Lane {
     }
 
     fn look(&self, ino: u64, patient: bool) -> Result<bool, ProbeError> {
-        let is_root = ino == self.root.0;
+        let is_root = ino == self.roots.of_file_system.0;
         let Some(generation) = self.cache.generation(ino) else {
             return Ok(true);
         };
@@ -872,7 +879,10 @@ mod tests {
             &cache,
             &Arc::default(),
             None,
-            INodeNo(1),
+            Roots {
+                of_mount: INodeNo::ROOT,
+                of_file_system: INodeNo::ROOT,
+            },
             Handle::current(),
         )
         .unwrap();

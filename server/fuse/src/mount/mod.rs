@@ -156,11 +156,7 @@ pub fn mount(source: &str, directory: &Path, options: &MountOptions) -> io::Resu
 }
 
 /// Mounts like [`mount`], with a device number that the kernel chooses.
-pub(crate) fn mount_plain(
-    source: &str,
-    directory: &Path,
-    options: &MountOptions,
-) -> io::Result<OwnedFd> {
+pub fn mount_plain(source: &str, directory: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
     let fuse = open_fuse()?;
     nix::mount::mount(
         Some(source),

@@ -4,6 +4,7 @@
 //! (`kernel`).
 
 use super::attributes::owner_notices::OwnerNotices;
+use super::border::Border;
 use super::data::direct_writes::Purger;
 use super::data::file_ends::FileEnds;
 use super::locks::directories::Directories;
@@ -38,10 +39,11 @@ use crate::kernel::resume::Abilities;
 use crate::loss_guard::{LossGuard, Lost, Source};
 use crate::mappings::Mappings;
 use crate::mount_state::{Greeting, MountState};
+use cluster::BoxFuture;
 use cluster::config::SnapshotPoint;
 use fs::{Attributes, FileSystem, FsError, Ino, MountId};
 use fuser::{Errno, FileHandle, INodeNo};
-use sld::{Locks, Notices};
+use sld::{Grant, Locks, Notices};
 use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -60,6 +62,9 @@ pub type OnLoss = dyn Fn(Lost) + Send + Sync;
 
 /// Makes sure that the kernel's NFS server grants no delegations. Returns whether that has worked.
 pub type StopDelegations = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// Hears of a record lock before its program does. Returns whether the program may have it.
+pub type ConfirmLock = Arc<dyn Fn(Grant) -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// A mount as one request sees it, or as its upkeep does.
 pub(crate) struct Context {
@@ -103,6 +108,9 @@ pub(crate) struct Mount {
     /// The snapshot that the mount shows instead of the live file system.
     pub(crate) pinned: Option<SnapshotPoint>,
     pub(crate) is_read_only: bool,
+    /// The shares, if this is the mount of a file server.
+    pub(crate) border: Option<Arc<Border>>,
+    pub(crate) confirm_lock: ConfirmLock,
     /// Whether the mount lacks the option `nodev`.
     pub(crate) opens_devices: Arc<AtomicBool>,
     /// Whether the mount has the option `dirsync`.

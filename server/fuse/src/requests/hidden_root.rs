@@ -42,11 +42,15 @@ impl HiddenRoot {
             mount_state
                 .facts()
                 .contains(&Fact::HiddenRoot)
-                .then(|| HiddenRoot {
-                    is_attached: watch::Sender::new(true),
-                    is_open: Arc::default(),
-                })
+                .then(HiddenRoot::attached_already)
         })
+    }
+
+    pub(super) fn attached_already() -> HiddenRoot {
+        HiddenRoot {
+            is_attached: watch::Sender::new(true),
+            is_open: Arc::default(),
+        }
     }
 
     /// Records that the mount is on its directory.

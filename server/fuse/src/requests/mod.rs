@@ -14,7 +14,8 @@
 //! | `threads/` | INTERRUPT. It also decides on which thread each request runs. |
 //! | `init`, `unmount` | INIT, DESTROY |
 //!
-//! All of them share the state in `context`. `upcalls` takes the news from the disk.
+//! All of them share the state in `context`. `upcalls` takes the news from the disk. `border`
+//! confines the mount of a file server to its shares.
 //!
 //! Invariants:
 //! - Handles opened for writing bypass the page cache, except for some on older kernels
@@ -29,6 +30,7 @@
 )]
 
 pub(crate) mod attributes;
+pub(crate) mod border;
 pub(crate) mod context;
 pub(crate) mod counting;
 pub(crate) mod data;

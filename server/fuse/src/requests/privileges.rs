@@ -48,7 +48,8 @@ impl Context {
 
     /// The attributes of a live inode, as the kernel gets them.
     pub(crate) fn live_attributes(&self, attributes: &Attributes) -> FileAttr {
-        let shown = self.identity.attributes(attributes);
+        let mut shown = self.identity.attributes(attributes);
+        shown.perm &= !self.hidden_bits(attributes);
         if is_device(&shown) && self.is_replica() {
             self.close_device(shown)
         } else {

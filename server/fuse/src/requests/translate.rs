@@ -1,6 +1,7 @@
 //! Translates between the types of the file system and those of `fuser`.
 
 use super::hidden_root::HiddenRoot;
+use crate::kernel::invalidate::Roots;
 use crate::mount_state::Numbers;
 use cluster::BLOCK_SIZE;
 use fs::ops::data::{Allocate, Seek};
@@ -20,6 +21,8 @@ pub(crate) struct Identity {
     root: Ino,
     hidden: Option<HiddenRoot>,
     numbers: Numbers,
+    /// Whether node 1 is the list of a file server's shares.
+    has_border: bool,
 }
 
 impl Identity {
@@ -28,6 +31,16 @@ impl Identity {
             root,
             hidden,
             numbers,
+            has_border: false,
+        }
+    }
+
+    /// For the mount of a file server. Its node 1 lists the shares, so the file system's root is a
+    /// directory like any other.
+    pub(crate) fn behind_border(root: Ino, numbers: Numbers) -> Self {
+        Identity {
+            has_border: true,
+            ..Identity::new(root, Some(HiddenRoot::attached_already()), numbers)
         }
     }
 
@@ -48,6 +61,18 @@ impl Identity {
             INodeNo(self.root.0)
         } else {
             INodeNo::ROOT
+        }
+    }
+
+    pub(crate) fn roots(&self) -> Roots {
+        let of_file_system = self.root_node();
+        Roots {
+            of_mount: if self.has_border {
+                INodeNo::ROOT
+            } else {
+                of_file_system
+            },
+            of_file_system,
         }
     }
 
@@ -80,7 +105,7 @@ impl Identity {
 
     /// The number that programs see, in `st_ino` and in listings.
     pub(crate) fn shown(&self, ino: Ino) -> INodeNo {
-        if ino == self.root {
+        if ino == self.root && !self.has_border {
             INodeNo::ROOT
         } else {
             self.number(INodeNo(ino.0))

@@ -16,12 +16,10 @@ use crate::requests::attributes::owner_notices::OwnerNotices;
 use crate::requests::context::{Context, Mount, OnLoss};
 use crate::requests::data::direct_writes::Purger;
 use crate::requests::data::file_ends::FileEnds;
-use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::locks::directories::Directories;
 use crate::requests::locks::limit::LockLimit;
 use crate::requests::past::AnchoredNodes;
 use crate::requests::sharing::Unguarded;
-use crate::requests::translate::Identity;
 use crate::requests::upcalls::{MountList, MountUpcalls, SiblingMounts};
 use fs::{FileSystem, Ino, MountId};
 use parking_lot::Mutex;
@@ -59,19 +57,14 @@ impl Mounts {
         let tripwires = options.tripwires(fuse);
         let cache = Arc::new(KernelCache::new(options.mount_state.clone()));
         let quiescer = Arc::<Quiescer>::default();
-        let identity = Identity::new(
-            fs.root(),
-            HiddenRoot::of(options.hidden_root.clone(), &options.mount_state),
-            options.mount_state.numbers().clone(),
-        );
-        let root = identity.root_node();
+        let identity = options.identity(fs.root());
         let runtime = Handle::current();
         let invalidator = Invalidator::new(
             fuse.try_clone()?,
             &cache,
             &quiescer,
             options.directory,
-            root,
+            identity.roots(),
             runtime.clone(),
         )?;
 
@@ -123,6 +116,8 @@ impl Mounts {
             identity,
             pinned: options.pinned,
             is_read_only: options.is_read_only,
+            border: options.border,
+            confirm_lock: options.confirm_lock,
             opens_devices: options.opens_devices,
             is_dirsync: options.is_dirsync,
             ahead: Arc::default(),

@@ -5,12 +5,14 @@ use crate::kernel::Lifetime;
 use crate::mount;
 use crate::mount_state::MountState;
 use crate::outlive::EndedMount;
-use crate::requests::context::StopDelegations;
+use crate::requests::border::Border;
+use crate::requests::context::{ConfirmLock, StopDelegations};
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::sharing::{OnRefusal, SharesMappings};
+use crate::requests::translate::Identity;
 use crate::requests::tripwire::{OnSyncTrouble, Tripwires};
 use cluster::config::SnapshotPoint;
-use fs::AccessTimes;
+use fs::{AccessTimes, Ino};
 use sld::{Locks, Notices};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -55,6 +57,8 @@ pub struct ServeOptions {
     pub pinned: Option<SnapshotPoint>,
     /// Whether the mount refuses all changes, even after a remount that never reaches the daemon.
     pub is_read_only: bool,
+    /// The shares, if this is the mount of a file server. It shows nothing else.
+    pub border: Option<Arc<Border>>,
     /// Whether the mount lacks the option `nodev`. A remount can change that.
     pub opens_devices: Arc<AtomicBool>,
     /// Whether each change of names or attributes is durable before its reply. A remount or a
@@ -67,6 +71,8 @@ pub struct ServeOptions {
     pub shares_mappings: SharesMappings,
     /// The mount calls this to explain why a program gets `EBUSY` or `SIGBUS`.
     pub on_refusal: OnRefusal,
+    /// The mount calls this for each record lock that it has got.
+    pub confirm_lock: ConfirmLock,
     /// The mount calls this before the kernel's NFS server gets a file.
     pub stop_delegations: StopDelegations,
     /// With this callback, `sync` and `syncfs` wait even if the kernel sends no SYNCFS. The program
@@ -75,6 +81,15 @@ pub struct ServeOptions {
 }
 
 impl ServeOptions {
+    pub(super) fn identity(&self, root: Ino) -> Identity {
+        let numbers = self.mount_state.numbers().clone();
+        if self.border.is_some() {
+            return Identity::behind_border(root, numbers);
+        }
+        let hidden = HiddenRoot::of(self.hidden_root.clone(), &self.mount_state);
+        Identity::new(root, hidden, numbers)
+    }
+
     pub(super) fn tripwires(&self, fuse: &OwnedFd) -> Tripwires {
         let can_change = !self.is_read_only && self.pinned.is_none();
         let gets_syncfs = mount::loop_device(fuse).is_some();
@@ -100,11 +115,13 @@ impl Default for ServeOptions {
             hidden_root: None,
             pinned: None,
             is_read_only: false,
+            border: None,
             opens_devices: Arc::new(AtomicBool::new(true)),
             is_dirsync: Arc::default(),
             is_service: Arc::new(|_| false),
             shares_mappings: Arc::new(|| false),
             on_refusal: Arc::new(drop),
+            confirm_lock: Arc::new(|_| Box::pin(std::future::ready(true))),
             stop_delegations: Arc::new(|| true),
             on_sync_trouble: None,
         }

@@ -40,6 +40,7 @@ macro_rules! first {
 /// - `unless`: its own way to find the refusal after a stop (`requests::stops`);
 /// - `echo`: the method of the `Responder`, with its arguments besides the reply;
 /// - `tripwire`: the same for a `TripwireFile`;
+/// - `shares`: the same for the `ShareList`, which refuses all other requests;
 /// - `for`: its inodes, and the answer if one of them belongs to a snapshot.
 macro_rules! route {
     (
@@ -50,6 +51,7 @@ macro_rules! route {
             $(unless($refusal:expr))?
             $(echo($answer:ident $(, $given:ident)*))?
             $(tripwire($step:ident $(, $passed:ident)*))?
+            $(shares($listing:ident $(, $handed:ident)*))?
             $(for $node:ident $(, $second:ident)? => $past:expr)?;
         )*
     ) => {$(
@@ -57,6 +59,9 @@ macro_rules! route {
             let $fuse = &self.0;
             let $ino = $fuse.context.node_of_request($ino);
             $($(let $second = $fuse.context.node_of_request($second);)?)?
+            if $fuse.context.hides($ino) $($(|| $fuse.context.hides($second))?)? {
+                return $reply.error(Errno::ESTALE);
+            }
             if is_tripwire($ino) {
                 return first!(
                     $($fuse.tripwire($request, $ino).$step($($passed,)* $reply),)?
@@ -76,6 +81,12 @@ macro_rules! route {
             }
             if let Some(error) = first!($($refusal,)? $fuse.context.refusal()) {
                 return $reply.error(error);
+            }
+            if $fuse.context.lists_shares($ino) $($(|| $fuse.context.lists_shares($second))?)? {
+                return first!(
+                    $($fuse.share_list($request).$listing($($handed,)* $reply),)?
+                    $reply.error(Errno::EROFS)
+                );
             }
             // The kernel releases files by itself, and a write charges its own call.
             if let Sender::Thread(thread) = sender {
@@ -135,22 +146,23 @@ impl Filesystem for Router {
     route! { fuse, request, reply:
         getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr)
             unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle))
-            echo(getattr, ino) tripwire(getattr);
+            echo(getattr, ino) tripwire(getattr) shares(getattr);
         statx(
             ino: INodeNo, handle: Option<FileHandle>, mask: StatxMask, reply: ReplyStatx
-        ) unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle));
+        ) unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle)) shares(statx);
         readlink(ino: INodeNo, reply: ReplyData);
         lseek(ino: INodeNo, handle: FileHandle, at: u64, whence: Whence, reply: ReplyLseek)
             unless(fuse.context.refusal_through(ino, handle));
-        readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory);
+        readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory)
+            shares(readdir, at);
         getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr)
             unless(fuse.refusal_of_xattr(request.pid(), name)) echo(getxattr, name)
-            tripwire(getxattr);
-        listxattr(ino: INodeNo, size: u32, reply: ReplyXattr);
+            tripwire(getxattr) shares(getxattr);
+        listxattr(ino: INodeNo, size: u32, reply: ReplyXattr) shares(listxattr, size);
         ioctl(
             ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8],
             size: u32, reply: ReplyIoctl
-        ) unless(fuse.context.refusal_through(ino, handle));
+        ) unless(fuse.context.refusal_through(ino, handle)) shares(ioctl);
     }
 
     // One record counts the look-ups of both.
@@ -165,12 +177,12 @@ impl Filesystem for Router {
     route! { fuse, request, reply:
         lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry)
             unless(fuse.context.refusal_of_name(name.as_bytes()))
-            echo(lookup, dir, name) tripwire(lookup)
+            echo(lookup, dir, name) tripwire(lookup) shares(lookup, name)
             for dir => fuse.lookup_past(request, dir, name, reply);
         open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen)
             echo(open) tripwire(open) for ino => fuse.open_past(request, ino, flags, reply);
         opendir(ino: INodeNo, flags: OpenFlags, reply: ReplyOpen)
-            for ino => fuse.open_past(request, ino, flags, reply);
+            shares(opendir) for ino => fuse.open_past(request, ino, flags, reply);
         read(
             ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags,
             owner: Option<LockOwner>, reply: ReplyData
@@ -178,14 +190,16 @@ impl Filesystem for Router {
             tripwire(read, at, size)
             for ino => fuse.read_past(request, (ino, handle), at, size, reply);
         readdirplus(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectoryPlus)
+            shares(readdirplus, at)
             for ino => fuse.readdirplus_past(request, (ino, handle), at, reply);
-        statfs(ino: INodeNo, reply: ReplyStatfs)
+        statfs(ino: INodeNo, reply: ReplyStatfs) shares(statfs)
             for ino => fuse.statfs(request, fuse.context.identity.root_node(), reply);
     }
 
     // A snapshot has no open files, no unwritten data and no writers to lock out.
     route! { fuse, request, reply:
-        access(ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) for ino => reply.ok();
+        access(ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty)
+            shares(agree) for ino => reply.ok();
         flush(ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty)
             unless(None) tripwire(agree) for ino => reply.ok();
         release(
@@ -193,13 +207,13 @@ impl Filesystem for Router {
             flush: bool, reply: ReplyEmpty
         ) by(handle) unless(None) echo(agree) tripwire(release) for ino => reply.ok();
         releasedir(ino: INodeNo, handle: FileHandle, flags: OpenFlags, reply: ReplyEmpty)
-            by(handle) unless(None) for ino => reply.ok();
+            by(handle) unless(None) shares(agree) for ino => reply.ok();
         fsync(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
             unless(fuse.context.refusal_through(ino, handle))
             tripwire(agree) for ino => reply.ok();
         fsyncdir(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
-            for ino => reply.ok();
-        syncfs(ino: INodeNo, reply: ReplyEmpty) for ino => reply.ok();
+            shares(agree) for ino => reply.ok();
+        syncfs(ino: INodeNo, reply: ReplyEmpty) shares(syncfs) for ino => reply.ok();
         getlk(
             ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, kind: LockType,
             reply: ReplyLock

@@ -28,7 +28,8 @@ use std::sync::{Arc, Weak};
 
 /// Starts the task of a mount. Call this before the mount serves.
 pub(crate) fn start(cx: &Arc<Context>) {
-    if cx.pinned.is_some() {
+    // An echo begins at the file system's root, and would pull the shares from their places.
+    if cx.pinned.is_some() || cx.border.is_some() {
         return;
     }
     let Some(follower) = cx.fs.follow(cx.id, &progress::positions(&cx.mount_state)) else {

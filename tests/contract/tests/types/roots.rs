@@ -158,6 +158,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::base::questions::PromiseReply",
     "node::base::questions::RegionPromiseReply",
     "node::base::questions::CompactionReply",
+    "node::base::questions::RivalReply",
     "node::base::questions::ScrubReply",
     "node::base::questions::ServicesReply",
     "node::base::questions::ShutdownReply",
@@ -179,6 +180,7 @@ pub(crate) const TEXT: &[&str] = &[
     // Files of a daemon.
     "daemon::small_files::lazy::Stamped<daemon::monitoring::charts::Samples>",
     "daemon::crashes::CrashSeries",
+    "daemon::mounts::borders::FileServer",
     "daemon::mounts::keep::loss_notes::Note",
     "reports::problem::watch::LastingProblem",
     "daemon::mounts::record::Record",

@@ -23,7 +23,7 @@ impl Mounts {
         let tenancies = self.node.space.fenced_tenancies();
         self.forget_unmounted();
         let state = self.state.lock();
-        let mounts = state.served().into_iter().map(|(mount, served)| LiveMount {
+        let mounts = state.listed().into_iter().map(|(mount, served)| LiveMount {
             fs: mount.source().fs.to_owned(),
             dir: mount.dir.clone(),
             device: mount.device.clone(),

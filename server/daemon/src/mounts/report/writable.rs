@@ -77,6 +77,7 @@ impl Mounts {
         let is_writable = |mounted: &Remembered| {
             mounted.device != crate::mounts::record::ELSEWHERE
                 && mounted.source().snapshot.is_none()
+                && !mounted.source().has_border
                 && !is_replica(&mounted.fs)
                 && table::MountOptions::parse(&mounted.options, true)
                     .is_ok_and(|options| !options.parsed.is_read_only())

@@ -182,6 +182,7 @@ impl Mounts {
 
         while restoring.join_next().await.is_some() {}
         self.state.lock().has_restored = true;
+        self.remove_unused_borders().await;
     }
 
     /// Restores a mount. If that fails, `status` reports it, and the daemon keeps trying.
@@ -212,6 +213,10 @@ impl Mounts {
     }
 
     async fn restore_one(self: &Arc<Self>, mounted: Remembered) -> Outcome<()> {
+        if mounted.source().has_border {
+            return self.end_file_server(&mounted.dir).await;
+        }
+
         // The file system is opened first, and the dead mount stays until then. Otherwise every
         // program that touches the new mount would block indefinitely.
         let there = || table::mounted_at(&mounted.dir);

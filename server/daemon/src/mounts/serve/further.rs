@@ -114,6 +114,13 @@ impl State {
         all
     }
 
+    /// Like `served`, without the mounts of file servers.
+    pub(in crate::mounts) fn listed(&self) -> Vec<(&Remembered, &Served)> {
+        let mut all = self.served();
+        all.retain(|(mounted, _)| !mounted.source().has_border);
+        all
+    }
+
     /// Tells a connection of its present mounts.
     pub(in crate::mounts) fn update_connection(&mut self, id: u64) {
         self.spread_dirsync(id);
@@ -194,7 +201,7 @@ impl Mounts {
         self.until_restored(fs).await;
         self.follow_unmounts();
         let mut live = Vec::from_iter(self.state.lock().live.clone());
-        live.retain(|(_, (first, _))| first.fs == fs);
+        live.retain(|(_, (first, _))| first.fs == fs && !first.source().has_border);
         // A node that leaves refuses the mount in the helper's next request.
         if live.is_empty() || self.node.members.is_leaving() {
             return Ok(Answer::done(""));

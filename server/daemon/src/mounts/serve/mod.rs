@@ -69,9 +69,29 @@ pub(super) struct Served {
     handle: Option<MountHandle>,
     pub(super) opens_devices: Arc<AtomicBool>,
     is_dirsync: Arc<AtomicBool>,
+    pub(super) border: Option<Arc<fuse::Border>>,
 }
 
 impl Served {
+    fn start(
+        server: &fuse::Server,
+        fuse: OwnedFd,
+        options: ServeOptions,
+        predecessor: Option<InheritedMount>,
+    ) -> std::io::Result<(Arc<Served>, Delay)> {
+        let opens_devices = options.opens_devices.clone();
+        let is_dirsync = options.is_dirsync.clone();
+        let border = options.border.clone();
+        let (handle, delay) = server.resume(fuse, options, predecessor)?;
+        let served = Served {
+            handle: Some(handle),
+            opens_devices,
+            is_dirsync,
+            border,
+        };
+        Ok((Arc::new(served), delay))
+    }
+
     /// Whether the connection has the option `dirsync`.
     pub(super) fn is_dirsync(&self) -> bool {
         self.is_dirsync.load(Ordering::Relaxed)
@@ -110,6 +130,10 @@ impl Mounts {
     ) -> Outcome<()> {
         if self.node.members.is_leaving() {
             bail!("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it");
+        }
+
+        if Source::of(fs).has_border {
+            bail!("{fs} is the source of a file server's own mount; name the file system alone");
         }
 
         self.follow_unmounts();
@@ -164,6 +188,8 @@ impl Mounts {
 
         let mut serve = self.serve_options(fs_id, dir, &options, &session, pinned)?;
         serve.is_read_only = services::is_reserved(source.fs);
+        let file_server = source.has_border.then(|| self.add_border(dir, &mut serve));
+        let file_server = file_server.transpose()?;
         let shown = (fs_id, opened.root());
         let succession = self.succession(fs, dir, continues, shown).await;
         let mut succession = succession.context(|| "cannot read the last mount's state".into())?;
@@ -179,14 +205,7 @@ impl Mounts {
             hidden_root,
         } = session;
         let for_fd_keeper = fuse.try_clone().context(what)?;
-        let opens_devices = serve.opens_devices.clone();
-        let is_dirsync = serve.is_dirsync.clone();
-        let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
-        let handle = Arc::new(Served {
-            handle: Some(handle),
-            opens_devices,
-            is_dirsync,
-        });
+        let (handle, delay) = Served::start(&server, fuse, serve, predecessor).context(what)?;
 
         let delay = greet_or_end(fs, dir, &handle, delay, hidden_root.is_some()).await?;
         if has_losses {
@@ -220,6 +239,9 @@ impl Mounts {
         self.remember();
         let text = format!("{fs} is mounted on {}", dir.display());
         self.events().add_of_mount(dir, false, text);
+        if let Some(file_server) = file_server {
+            self.follow_file_server(file_server, handle.clone());
+        }
         let this = Arc::downgrade(self);
         let following = Mounts::follow(this, id, handle, opened, mount_state, snapshot_hold);
         tokio::spawn(following);
@@ -269,6 +291,7 @@ impl Mounts {
         let disk = self.node.sld().disk(fs);
         let view = self.node.cluster().view();
         let supervisors = self.supervisors.clone();
+        let topic = self.node.mounts.clone();
         let options = table::MountOptions::parse(options, true)?.parsed;
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
@@ -287,6 +310,10 @@ impl Mounts {
             shares_mappings: Arc::new(move || view.borrow().config.shared_mappings.contains(&fs)),
             on_refusal: refusals::reporter(&self.node, fs),
             on_sync_trouble: Some(sync_troubles::reporter(&self.node, dir)),
+            confirm_lock: Arc::new(move |grant| {
+                topic.note_lock(grant, None);
+                Box::pin(std::future::ready(true))
+            }),
             stop_delegations: delegations::stopper(&self.node),
             ..ServeOptions::default()
         })

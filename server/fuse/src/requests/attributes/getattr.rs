@@ -6,6 +6,7 @@
 use crate::caller::Thread;
 use crate::kernel::cached::{Data, Moment, ReplyKind};
 use crate::kernel::unanswered::Unanswered;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::names::publish::Occasion;
@@ -68,6 +69,7 @@ impl Fuse {
             OnKill::Stop,
             Some(&copy),
             |cx, start, thread| {
+                check_border!(cx, Use::Examines(ino, thread), reply);
                 match cx.current_attributes(start, thread, ino, handle).await {
                     Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
                     Err(error) => reply.error(error),
@@ -92,6 +94,7 @@ impl Fuse {
             OnKill::Stop,
             Some(&copy),
             |cx, start, thread| {
+                check_border!(cx, Use::Examines(ino, thread), reply);
                 match cx.current_attributes(start, thread, ino, handle).await {
                     Ok((ttl, attributes)) => {
                         let with_birth = StatxAttr {

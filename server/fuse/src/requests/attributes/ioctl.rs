@@ -5,6 +5,7 @@
 
 use crate::caller::{Rights, permissions};
 use crate::kernel::snapshot_nodes::is_snapshot_dir;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
@@ -63,6 +64,13 @@ enum Command {
 }
 
 impl Command {
+    fn use_of(self, node: INodeNo) -> Use {
+        match self {
+            Command::Set(_) => Use::Changes(node),
+            Command::Generation | Command::Get(_) => Use::Reads(node),
+        }
+    }
+
     /// Of two numbers, the second comes from a 32-bit process.
     fn parse(number: u32, data: &[u8]) -> std::result::Result<Command, Errno> {
         let set = |form: Form| form.decode(data).map(Command::Set).ok_or(Errno::EOPNOTSUPP);
@@ -131,6 +139,7 @@ impl Fuse {
     ) {
         let caller = self.rights(request);
         operation!(self, request, IOCTL, |cx, start, thread| {
+            check_border!(cx, command.use_of(node), reply);
             let Ok(ino) = cx.file(node, handle) else {
                 return reply.error(Errno::EIO);
             };

@@ -3,6 +3,7 @@
 use crate::caller::{Recognition, Rights, Thread, permissions};
 use crate::kernel::cached::{Moment, Reach, ReplyKind};
 use crate::loss_guard::Source;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::names::publish::Occasion;
@@ -104,6 +105,7 @@ impl Fuse {
         let caller = self.rights(request);
         let checked = self.context.cache.checked_owner(ino.0);
         operation!(self, request, SETATTR, |cx, start, thread| {
+            check_border!(cx, Use::Changes(ino), reply);
             let asked = AttributeChange {
                 caller: &caller,
                 ino,
@@ -197,7 +199,7 @@ impl Context {
         let must_announce = AtomicBool::new(false);
         let permit = |found: &Attributes, set: SetAttributes| {
             must_announce.store(changes_cached_rights(found, &set), Relaxed);
-            self.check_permission(&asked, found, set)
+            self.check_permission(&asked, found, self.keep_hidden_bits(found, set))
         };
 
         let before = self.mappings.revocations();

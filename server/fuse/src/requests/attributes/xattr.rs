@@ -3,6 +3,7 @@
 use crate::caller::{Thread, permissions};
 use crate::kernel::cached::{Changing, Reach};
 use crate::kernel::snapshot_nodes::is_snapshot_dir;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
@@ -55,6 +56,7 @@ impl Fuse {
         let is_live = !self.context.is_past(ino);
         let is_live_acl = is_live && is_acl(&name);
         operation!(self, request, GETXATTR, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             let mut began = start;
             let value = loop {
                 let value = cx
@@ -81,6 +83,7 @@ impl Fuse {
 
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             let names = cx.reading(ino, None, async |fs, ino| {
                 permissions::list_xattr(&caller, fs, ino).await
             });

@@ -27,10 +27,11 @@ impl Fuse {
                 if handles::is_direct(handle) {
                     cx.fs.disk().start_writeback();
                 }
+                let synced = cx.sync_for_smb(ino, handle).await;
                 if let Some(unlocking) = cx.close_locks(ino, [owner]) {
                     cx.close_with(unlocking).await;
                 }
-                empty(cx.warn_at_close(cx.ino(ino), handle), reply);
+                empty(cx.warn_at_close(cx.ino(ino), handle).and(synced), reply);
             }
         );
     }

@@ -2,6 +2,7 @@
 
 use super::change::Change;
 use crate::kernel::cached::Reach;
+use crate::requests::border::{Use, check_border};
 use crate::requests::counting::Effort;
 use crate::requests::handler::Fuse;
 use crate::requests::threads::drive::{OnKill, operation};
@@ -34,6 +35,8 @@ impl Fuse {
 
         let caller = self.rights(request);
         operation!(self, request, COPY_FILE_RANGE, |cx, start, thread| {
+            check_border!(cx, Use::Reads(from), reply);
+            check_border!(cx, Use::Changes(to), reply);
             let length = if cx.mappings.may_be_mapped(to.0) {
                 translate::whole_blocks(to_offset, length)
             } else {

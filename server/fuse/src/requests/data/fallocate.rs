@@ -2,6 +2,7 @@
 
 use super::change::{Change, Durability};
 use crate::kernel::cached::Reach;
+use crate::requests::border::{Use, check_border};
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate;
@@ -26,6 +27,7 @@ impl Fuse {
 
         let caller = self.rights(request);
         operation!(self, request, FALLOCATE, |cx, start, thread| {
+            check_border!(cx, Use::Changes(ino), reply);
             let Some((what, keep_size)) = translate::allocation(mode) else {
                 return reply.error(Errno::EOPNOTSUPP);
             };

@@ -8,6 +8,7 @@
 
 use super::lost_files::LOST;
 use crate::caller::{Recognition, Thread};
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::counting::Effort;
 use crate::requests::handler::{Fuse, empty};
@@ -33,6 +34,7 @@ impl Fuse {
 
         self.context.charge(request.pid(), ino, Effort::Flush);
         operation!(self, request, FSYNC, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             if handles::is_direct(handle) {
                 cx.mappings.set_stores(ino.0, false);
             }
@@ -59,6 +61,7 @@ impl Fuse {
     ) {
         self.context.charge(request.pid(), ino, Effort::Flush);
         operation!(self, request, FSYNC, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             cx.note_directory_use(cx.ino(ino), handle);
             empty(cx.sync_directory(cx.ino(ino), Thread(thread)).await, reply);
         });

@@ -6,6 +6,7 @@
 
 use crate::caller::{Actor, NfsServer, Thread};
 use crate::kernel::unanswered::Unanswered;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::metadata::MetadataChange;
@@ -63,6 +64,7 @@ impl Fuse {
         let caller = self.rights(request);
         let copy = Unanswered::open(request, ino, flags);
         operation!(self, request, OPEN, |cx, start, thread| {
+            check_border!(cx, Use::opening(ino, flags), reply);
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else {
                 return;
             };

@@ -5,6 +5,7 @@ use crate::caller::Thread;
 use crate::handles;
 use crate::kernel::cached::{Data, Moment};
 use crate::mount::TRANSFER_MAX;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::counting::Effort;
 use crate::requests::handler::Fuse;
@@ -37,6 +38,7 @@ impl Fuse {
             READ,
             OnKill::StopUnasked,
             |cx, start, thread| {
+                check_border!(cx, Use::Reads(ino), reply);
                 let size = size.min(TRANSFER_MAX);
                 let read = if fills_pages {
                     let reader = Thread(thread);
@@ -71,6 +73,7 @@ impl Fuse {
         reply: ReplyLseek,
     ) {
         operation!(self, request, LSEEK, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             if cx.loss_guard.is_spoiled(ino.0, handle) {
                 return reply.error(Errno::EIO);
             }

@@ -9,6 +9,7 @@ use crate::caller::{Rights, WriteCall};
 use crate::kernel::cached::Reach;
 use crate::kernel::cached::sizes::{AppendCheck, Sizes};
 use crate::mappings::Began;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::counting::Effort;
 use crate::requests::handler::{Fuse, written};
@@ -171,6 +172,7 @@ impl Fuse {
         };
         let caller = self.rights(request);
         operation!(self, request, WRITE, on_kill, |cx, start, thread| {
+            check_border!(cx, Use::writing(ino, write.write_flags), reply);
             let result = cx.write_data(&caller, write).await;
             written(result, reply);
         });

@@ -9,13 +9,15 @@
 //! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has
 //! `SA_RESTART`.
 //!
-//! Excludes: the locks by which nodes take turns at a database (`turns`), and those on
-//! directories (`directories`).
+//! Excludes: the locks by which nodes take turns at a database (`turns`), those on directories
+//! (`directories`), and the refusal of an NFS client's lock (`reclaims`).
 
 pub(crate) mod directories;
 pub(crate) mod limit;
+mod reclaims;
 mod turns;
 
+use super::border::{Use, check_border};
 use super::context::Context;
 use super::handler::Fuse;
 use super::threads::drive::{OnKill, operation};
@@ -125,6 +127,7 @@ impl Fuse {
         let first = start;
         let last = end;
         operation!(self, request, LOCK, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             cx.get_lock((ino, handle), owner, first, last, typ, reply)
                 .await
         });
@@ -201,6 +204,7 @@ impl Fuse {
             OnKill::Continue,
             call.waits.then_some(&copy),
             |cx, start, thread| {
+                check_border!(cx, Use::locking(file.0, call.typ), reply);
                 match cx.set_lock(&caller, &copy, file, owner, call).await {
                     Ok(()) => reply.ok(),
                     Err(error) => reply.error(error),
@@ -347,6 +351,7 @@ impl Context {
             ..
         } = *applicant;
         let program = self.loss_guard.actor(thread).await.program;
+        let earlier = self.locks_to_keep(locks, applicant);
         let verdict = match Turn::of(self, locks, applicant, kind) {
             Some(turn) => Box::pin(turn.take()).await?,
             None => {
@@ -367,6 +372,12 @@ impl Context {
             Verdict::Busy | Verdict::BusyWithTicket => return Err(Errno::EAGAIN),
             Verdict::Refused => return Err(Errno::ENOLCK),
         };
+
+        if reply.is_ok() && !self.confirm(applicant, kind).await {
+            Box::pin(self.take_back(locks, applicant, earlier)).await;
+            self.note_locks(node, owner, Some(caller));
+            return Err(Errno::EAGAIN);
+        }
 
         // A revert or a loss can spoil the handle while the call waits.
         if self.loss_guard.is_spoiled(node.0, handle) {

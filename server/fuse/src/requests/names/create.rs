@@ -6,6 +6,7 @@ use super::publish::Occasion;
 use crate::caller::Thread;
 use crate::kernel::cached::{Moment, ReplyKind};
 use crate::loss_guard::Source;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, maker};
 use crate::requests::sharing::Opener;
@@ -95,6 +96,7 @@ impl Fuse {
         reply: ReplyCreate,
     ) {
         operation!(self, request, TMPFILE, |cx, start, thread| {
+            check_border!(cx, Use::Changes(parent), reply);
             // A file without a name need not survive a crash, so no caller waits for the disks.
             let dir = cx.ino(parent);
             if let Err(error) = cx.admit(Source::Thread(Thread(thread)), dir).await {
@@ -139,6 +141,7 @@ impl Fuse {
 
         let name = name.as_bytes().to_vec();
         operation!(self, request, MKNOD, |cx, start, thread| {
+            check_border!(cx, Use::Changes(parent), reply);
             let caller = maker(owner, thread, umask);
             let mode = translate::permissions(mode);
             cx.make(start, caller, (parent, &name), node, mode, reply)
@@ -159,6 +162,7 @@ impl Fuse {
     ) {
         let name = name.as_bytes().to_vec();
         operation!(self, request, MKDIR, |cx, start, thread| {
+            check_border!(cx, Use::Changes(parent), reply);
             let caller = maker(owner, thread, umask);
             let node = NewNode::Directory;
             let mode = translate::permissions(mode);
@@ -180,6 +184,7 @@ impl Fuse {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
         operation!(self, request, SYMLINK, |cx, start, thread| {
+            check_border!(cx, Use::Changes(parent), reply);
             let caller = maker(owner, thread, Mode::empty());
             let node = NewNode::Symlink(&target);
             cx.make(start, caller, (parent, &name), node, 0o777, reply)
@@ -202,6 +207,7 @@ impl Fuse {
             LINK,
             changes(parent, reply),
             |cx, start, thread, change| {
+                check_border!(cx, Use::Changes(ino), reply);
                 let _changing = cx.change_name(parent, &name);
                 if cx.is_spoiled_without_name(ino).await {
                     return reply.error(Errno::EIO);

@@ -4,6 +4,7 @@ use super::entry_reply::EntryReply;
 use super::inner_mounts::Kept;
 use super::publish::Occasion;
 use crate::kernel::cached::ReplyKind;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use crate::requests::past::is_name_of_snapshot_dir;
@@ -35,6 +36,7 @@ impl Fuse {
         let name = name.as_bytes().to_vec();
         let reply = EntryReply::new(reply, request.pid());
         operation!(self, request, LOOKUP, |cx, start, thread| {
+            check_border!(cx, Use::Reads(parent), reply);
             let _asking = cx.cache.ask();
             let dir = cx.ino(parent);
             let nameless = Occasion::entry(start, thread, ReplyKind::Ordinary, None);
@@ -44,6 +46,9 @@ impl Fuse {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or
                 // its parent. The kernel caches no name for these.
                 let answer = Box::pin(async {
+                    if name == b".." && cx.is_at_border(parent) {
+                        return cx.enter_share_list(reply.take());
+                    }
                     let found = cx.fs.lookup(dir, &name).await;
                     cx.entry(nameless, found, reply).await;
                 });
@@ -105,6 +110,7 @@ impl Fuse {
 
     pub(crate) fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         operation!(self, request, READLINK, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             let target = cx
                 .reading(ino, None, async |fs, ino| fs.read_link(ino).await)
                 .await;

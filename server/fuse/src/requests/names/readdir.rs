@@ -14,6 +14,7 @@ use crate::handles;
 use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::hashed_name::HashedName;
 use crate::kernel::names::Target;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
@@ -79,6 +80,7 @@ impl Fuse {
         }
 
         operation!(self, request, OPENDIR, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             if cx.invalidator.recognise(thread) {
                 return reply.opened(ASIDE, FopenFlags::empty());
             }
@@ -126,6 +128,7 @@ impl Fuse {
         mut reply: ReplyDirectory,
     ) {
         operation!(self, request, READDIR, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             let mut add = |node, entry: &DirEntry| {
                 !reply.add(
                     node,
@@ -160,6 +163,7 @@ impl Fuse {
         reply: ReplyDirectoryPlus,
     ) {
         operation!(self, request, READDIR, |cx, start, thread| {
+            check_border!(cx, Use::Reads(ino), reply);
             cx.note_directory_use(cx.ino(ino), handle);
             cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply)
                 .await;

@@ -5,6 +5,7 @@
 use crate::caller::Thread;
 use crate::kernel::cached::Moment;
 use crate::kernel::hashed_name::HashedName;
+use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::handler::{Fuse, empty, maker};
 use crate::requests::threads::drive::{OnKill, operation};
@@ -41,6 +42,8 @@ impl Fuse {
         let name = name.as_bytes().to_vec();
         let new_name = new_name.as_bytes().to_vec();
         operation!(self, request, RENAME, |cx, start, thread| {
+            check_border!(cx, Use::Changes(parent), reply);
+            check_border!(cx, Use::Changes(new_parent), reply);
             // Only a whiteout needs an owner.
             let root = Owner {
                 uid: 0,

@@ -13,6 +13,7 @@
 
 use crate::kernel::snapshot_nodes::{anchored_node, is_anchored};
 use crate::mount_state::{Anchored, MountState, Slot};
+use crate::requests::border::Border;
 use crate::requests::context::Context;
 use cluster::config::DirectoryId;
 use foldhash::HashMap;
@@ -108,7 +109,9 @@ impl AnchoredNodes {
 impl Context {
     /// Whether a directory has a `.snapshots` of its own in this mount.
     pub(super) fn is_anchor(&self, directory: DirectoryId) -> bool {
-        self.fs.disk().snapshots().exposed.contains(&directory)
+        let is_share = |border: &Arc<Border>| border.has_share(directory);
+        self.border.as_ref().is_some_and(is_share)
+            || self.fs.disk().snapshots().exposed.contains(&directory)
     }
 
     /// The meaning of a node, if it is an anchored one. Fails with `Stale` if that is unknown, as

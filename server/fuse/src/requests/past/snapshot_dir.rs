@@ -45,6 +45,9 @@ impl Context {
 
     /// The snapshot directory that a live directory has, unless a real entry hides it.
     async fn snapshot_dir_in(&self, dir: INodeNo) -> Result<Option<Shown>> {
+        if self.nfs_border().is_some() {
+            return Ok(None);
+        }
         let directory = match self.fs.attributes(self.ino(dir)).await {
             Err(FsError::Stale) => return Ok(None),
             found => found?,

@@ -148,6 +148,8 @@ macro_rules! operation {
         |$cx:ident, $start:ident, $thread:ident, $change:ident| $body:block
     ) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
+            let used = $crate::requests::border::Use::Changes($ino);
+            $crate::requests::border::check_border!($cx, used, $reply);
             let $change = $cx.change_metadata(Thread($thread), $cx.ino($ino)).await;
             if let Err(error) = $change.admit().await {
                 return $reply.error(errno(&error));

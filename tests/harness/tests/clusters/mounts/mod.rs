@@ -1,5 +1,6 @@
 //! Mounts and their open files, while the daemon restarts, crashes or stops.
 
+mod borders;
 mod crashes;
 mod fd_keepers;
 mod further_mounts;
