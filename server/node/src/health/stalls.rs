@@ -189,7 +189,7 @@ impl HealthTopic {
         let backlog = self.base.mirror.backlog();
         let disk_work = self.work_of_own_disks(&backlog);
         let cleared = self.work_for_the_pool(&backlog);
-        watch.observe(now, self.sample(&backlog, &disk_work));
+        watch.observe(now, self.sample(now, &backlog, &disk_work));
 
         let view = self.base.cluster.view().borrow().clone();
         let is_recovering = view.recovered < Layer::Fs;
@@ -300,7 +300,7 @@ impl HealthTopic {
         motions
     }
 
-    fn sample(&self, backlog: &Backlog, disk_work: &[DiskWork]) -> Sample {
+    fn sample(&self, now: Instant, backlog: &Backlog, disk_work: &[DiskWork]) -> Sample {
         let calls = self.base.sld.calls().sample();
         let view = self.base.cluster.view().borrow().clone();
         let mut waits = BTreeMap::new();
@@ -330,10 +330,15 @@ impl HealthTopic {
         for (_, other) in self.stalls.0.lock().others.values() {
             cleared = cleared.wrapping_add(other.cleared);
         }
+        // The calls have the clock of the leases, and the samples a steady one.
+        let oldest_done = calls.oldest_done.map(|began| {
+            let age = self.base.cluster.now().since(began);
+            Instant(0) + now.since(Instant(0)).saturating_sub(age)
+        });
         Sample {
             waits,
             places,
-            oldest_done: calls.oldest_done,
+            oldest_done,
             disks: self.motions(&view, backlog, disk_work),
             cleared,
         }

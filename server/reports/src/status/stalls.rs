@@ -154,6 +154,10 @@ fn waits_for_disks(on: Awaited) -> bool {
 impl Watch {
     /// Takes the next sample.
     pub fn observe(&mut self, now: Instant, sample: Sample) {
+        debug_assert!(
+            sample.oldest_done <= Some(now),
+            "all times come from one clock"
+        );
         let before = std::mem::take(&mut self.records);
         let creeping = self.creeping(now, sample.disks);
         self.places = sample.places;
