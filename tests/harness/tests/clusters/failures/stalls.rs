@@ -212,9 +212,9 @@ fn slow_disks_and_locks_are_no_stalls() {
         move || sh(&dir, "flock -w 15 lock true || echo waited")
     });
 
-    // The disk serves one call after the other, and the daemon has five in flight. Each must end
-    // within the time of a stall.
-    let calls = sync_and_stat(&cluster, 48, || disk.order("slow 1000"));
+    // The disk takes this time for each MiB. One write of the daemon has up to 16, and must end
+    // within the time of a stall, because nothing shows its progress.
+    let calls = sync_and_stat(&cluster, 48, || disk.order("slow 350"));
     assert_no_stall(&cluster, &calls);
     disk.order("well");
     finish(calls);
