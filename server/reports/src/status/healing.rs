@@ -7,6 +7,7 @@ use super::{BLOCK, Facts, Problem, ProblemCode, Status, list, node_name};
 use crate::healing::{AbsentDisk, HealingStatus, Hindrance};
 use crate::size::human;
 use cluster::config::HealingSwitch;
+use cluster::ids::REGION_BLOCKS;
 use cluster::{Config, DiskId, FsId, MirrorId, VecSet};
 use std::collections::BTreeMap;
 
@@ -91,6 +92,8 @@ impl UnusedSpace {
         let copies = |own: &UnusedSpace| u64::from(config.filesystems[&own.fs].copies);
         measured
             .filter(|own| own.unused_bytes() > own.taken_bytes / UNUSED_PARTS)
+            // Space returns only in whole regions.
+            .filter(|own| own.unused_bytes() >= u64::from(REGION_BLOCKS) * BLOCK)
             .max_by_key(|own| own.unused_bytes() * copies(own))
     }
 
