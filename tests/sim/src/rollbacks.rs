@@ -48,6 +48,9 @@ struct Round<'a> {
     images: Vec<Vec<Backup>>,
     /// For each node, the phases in which it has written.
     active: Vec<Vec<usize>>,
+    /// Those of them in which its own disks have taken writes. A disk stores what its node has
+    /// heard of the other disks only beside a write.
+    stored: Vec<Vec<usize>>,
     /// The files that trims work beside, if the run has any.
     spread: Option<trims::Files>,
 }
@@ -84,6 +87,7 @@ pub(super) async fn run(
             written: Vec::new(),
             images: Vec::from_iter((0..world.len()).map(|_| Vec::new())),
             active: vec![Vec::new(); world.len()],
+            stored: vec![Vec::new(); world.len()],
             spread: has_trims.then(trims::Files::default),
             world,
         };
@@ -158,7 +162,9 @@ impl Round<'_> {
     /// All nodes that run write at once, while a backup takes their images one by one.
     async fn work(&mut self, phase: usize) -> Result<(), String> {
         let mut writers = Vec::new();
+        let mut writes_before = Vec::new();
         for node in self.world.up() {
+            writes_before.push((node, self.disk_writes(node)));
             let fs = self.world.fs(node).ok_or("a node has no mount")?;
             let files = Vec::from_iter((0..FILES).map(|number| Written {
                 dir: format!("{}-{phase}-{node}-{number}", self.name),
@@ -192,7 +198,20 @@ impl Round<'_> {
             let files = writer.await.map_err(|error| error.to_string())??;
             self.written.extend(files);
         }
+        for (node, before) in writes_before {
+            if self.disk_writes(node) > before {
+                self.stored[node].push(phase);
+            }
+        }
         Ok(())
+    }
+
+    fn disk_writes(&self, node: usize) -> u64 {
+        let devices = self.world.bay(node).all();
+        let disks = devices
+            .iter()
+            .flat_map(|device| device.ssd.iter().chain([&device.disk]));
+        disks.map(|disk| disk.counts().writes).sum()
     }
 
     /// Puts checkpoints, epochs and resyncs between the images.
@@ -244,7 +263,12 @@ impl Round<'_> {
                 self.world.restore(node, image);
                 reached = phase;
             }
-            let finished = self.active[node].iter().filter(|phase| **phase < reached);
+            let known = if self.world.is_up(node) {
+                &self.active[node]
+            } else {
+                &self.stored[node]
+            };
+            let finished = known.iter().filter(|phase| **phase < reached);
             known_before = finished.copied().fold(known_before, usize::max);
         }
 
