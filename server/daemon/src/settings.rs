@@ -189,7 +189,7 @@ fn is<const N: u32>(value: &u32) -> bool {
 pub const LOCKS_PER_USER: u32 = 65_536;
 /// The default of `hold_s`.
 pub const HOLD_S: u32 = 60;
-/// The default of `shutdown_wait_s`. libvirt gives its guests the same time to shut down.
+/// The default of `shutdown_wait_s`. Machines on one UPS begin their shutdowns within this time.
 pub const SHUTDOWN_WAIT_S: u32 = 300;
 /// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one
 /// sweep.

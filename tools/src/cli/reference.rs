@@ -238,8 +238,9 @@ fn setting_rows() -> [(&'static str, String, &'static str); 22] {
         (
             "shutdown_wait_s",
             value(&default.shutdown_wait_s),
-            "Seconds that this machine, when it shuts down, [waits for the programs of other \
-             nodes](limits.md#shutdowns) that need it; 0 for not at all.",
+            "Seconds that this machine, when it shuts down, [waits for other \
+             nodes](limits.md#shutdowns) that need it and do not shut down themselves; 0 for no \
+             wait at all.",
         ),
         (
             "locks_per_user",

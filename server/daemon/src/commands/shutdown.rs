@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use services::shell::{has_systemd, is_shutting_down, systemctl};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -42,6 +42,9 @@ const REPORT_TIME_MAX: Duration = Duration::from_secs(2);
 const ORDER_TIME_MAX: Duration = Duration::from_secs(5);
 /// A node that has had no lease for this long is of no use to the others. An election is shorter.
 const LEASELESS_TIME_MAX: Duration = Duration::from_secs(15);
+/// How long a daemon waits for programs that are being stopped. systemd cuts the power after 30
+/// minutes.
+const ENDING_TIME_MAX: Duration = Duration::from_mins(25);
 /// How long the disks stay open for the last flushes of the other nodes.
 const LAST_FLUSH_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -100,6 +103,7 @@ pub(crate) struct Shutdown {
     is_ordered: AtomicBool,
     /// Whether that command ran on this node.
     is_commanding: AtomicBool,
+    began: OnceLock<Instant>,
     stage: Mutex<ShutdownStage>,
     companions: Mutex<Vec<NodeId>>,
     sightings: Mutex<VecMap<NodeId, Sighting>>,
@@ -112,7 +116,20 @@ pub(crate) struct Shutdown {
 impl Shutdown {
     /// Tells the nodes that ask from now on that this one will not stay.
     pub(crate) fn begin(&self) {
+        self.began.get_or_init(Instant::now);
         self.reach(ShutdownStage::Ending);
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.began.get().map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    /// When one of these nodes has last said that its programs are being stopped.
+    fn last_seen_ending(&self, nodes: &VecSet<NodeId>) -> Option<Instant> {
+        let sightings = self.sightings.lock();
+        let seen = nodes.iter().filter_map(|node| sightings.get(node));
+        let ending = seen.filter(|sighting| sighting.stage == ShutdownStage::Ending);
+        ending.map(|sighting| sighting.at).max()
     }
 
     /// Says for whom the stop waits, if it does.
@@ -253,12 +270,13 @@ impl Commands {
             && (self.shutdown.is_ordered.load(Ordering::Relaxed) || is_machine_going_down().await)
     }
 
-    /// Waits while other nodes need this one's vote or disks, but no longer than `limit`. Call this
-    /// when the changes of this node's programs are durable.
+    /// Waits while other nodes need this one's vote or disks. `limit` is for nodes that may never
+    /// leave, so it does not run while one shuts down. Call this when the changes of this node's
+    /// programs are durable.
     pub(crate) async fn serve_until_spare(self: &Arc<Self>, limit: Duration) {
         self.shutdown.reach(ShutdownStage::Quiet);
         let cluster = self.node.cluster();
-        let began = Instant::now();
+        let mut limit_from = Instant::now();
         while cluster.waited_since(cluster.lease_until()) < LEASELESS_TIME_MAX {
             let awaited = match self.look_at_others(limit).await {
                 Verdict::WaitFor(awaited) => awaited,
@@ -269,12 +287,17 @@ impl Commands {
                 }
             };
 
+            if let Some(seen) = self.shutdown.last_seen_ending(&awaited) {
+                limit_from = limit_from.max(seen);
+            }
+
             let names = self.node.config().node_names(&awaited);
-            if began.elapsed() >= limit {
+            let waited = self.shutdown.elapsed();
+            if limit_from.elapsed() >= limit || waited >= ENDING_TIME_MAX.max(limit) {
                 let text = format!(
                     "pulsard has waited {} s for the programs on {names}, and stops now; they may \
-                     lose their last changes (the setting shutdown_wait_s has the limit)",
-                    limit.as_secs()
+                     lose their last changes (the setting shutdown_wait_s extends the wait)",
+                    waited.as_secs()
                 );
                 self.node.events().warn(Kind::Daemon, text);
                 break;

@@ -145,9 +145,15 @@ fn the_wait_of_a_shutdown_ends() {
     );
     let [mut first, _second, third] = boot_all(&cluster);
 
+    // The limit does not run while a slow machine is stopping its programs.
     third.begin_shutdown();
     first.signal_daemon();
-    first.logs_soon("has waited 2 s for the programs on n2, n3");
+    first.logs_soon("for the programs on n2, n3");
+    sh(&cluster.mount(3), "sleep 5; echo late >file; sync file");
+    assert!(!log_of(&cluster, 1).contains("stops now"));
+
+    third.signal_daemon();
+    first.logs_soon("for the programs on n2, and stops now");
     soon("the end of n1", || first.is_off());
-    sh(&cluster.mount(3), "echo late >file; sync file");
+    sh(&cluster.mount(2), "echo later >file; sync file");
 }
