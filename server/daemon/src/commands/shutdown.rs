@@ -1,8 +1,8 @@
 //! Lets several machines shut down without stranding each other, and carries out `pulsar shutdown`.
 //!
-//! A daemon whose machine shuts down first ends its own programs' writes. It then keeps its vote
-//! and its disks while `rule` says that others need them. The daemons exchange [`ShutdownReport`]s
-//! for that.
+//! A daemon whose machine shuts down first serves its own programs until systemd has stopped them,
+//! and ends their writes. It then keeps its vote and its disks while `rule` says that others need
+//! them. The daemons exchange [`ShutdownReport`]s for that.
 //!
 //! Invariants:
 //! - Each wait has a limit, and a daemon that stops without its machine waits for nobody.
@@ -12,6 +12,7 @@
 //!
 //! Excludes: the steps of the daemon's stop (`life::stop`).
 
+mod programs;
 mod rule;
 
 use super::Commands;
@@ -171,7 +172,7 @@ impl Commands {
             ShutdownQuestion::Exchange(theirs) => {
                 self.take_report(&theirs);
 
-                // systemd signals the daemon only after the programs and the mounts have ended.
+                // systemd signals the daemon only after the units that are ordered after it.
                 let mut own = self.own_report();
                 if own.stage == ShutdownStage::Running && is_machine_going_down().await {
                     own.stage = ShutdownStage::Ending;
@@ -302,14 +303,15 @@ impl Commands {
                 self.node.events().warn(Kind::Daemon, text);
                 break;
             }
-            self.tell_of_wait(&names);
+            self.tell_of_wait(format!(
+                "keeping its vote and its disks for the programs on {names}"
+            ));
             self.shutdown.pause().await;
         }
         *self.shutdown.wait.lock() = None;
     }
 
-    fn tell_of_wait(&self, names: &str) {
-        let wait = format!("keeping its vote and its disks for the programs on {names}");
+    fn tell_of_wait(&self, wait: String) {
         let earlier = self.shutdown.wait.lock().replace(wait.clone());
         if earlier.as_ref() != Some(&wait) {
             let text = format!("pulsard is {wait}");

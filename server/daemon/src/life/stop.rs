@@ -120,6 +120,9 @@ impl Daemon {
         let commands = &self.commands;
         let node = &commands.node;
         let is_asked = matches!(cause, Cause::Asked);
+        if is_asked {
+            commands.outlast_programs().await;
+        }
 
         // The writes must not wait for the probes, because the other nodes may be stopping too. A
         // disk that fails its probe can hold them up, so they count as late only afterwards.

@@ -6,8 +6,14 @@ use harness::cluster::{Options, RealCluster, sh};
 use std::fs::{self, File};
 use std::process::{Child, Command};
 
-/// Stands in for systemd, which says that the machine shuts down once a file exists.
+/// Stands in for systemd, which says that the machine shuts down once a file exists. It is stopping
+/// a further unit while a second file exists.
 const SYSTEMCTL: &str = r#"#!/bin/sh
+if [ "$1" = list-jobs ]; then
+    printf '1 pulsard.service stop running\n2 network.target  stop waiting\n'
+    [ ! -e "$SHUTDOWN_SIGN.slow" ] || echo '3 saver.service   stop running'
+    exit
+fi
 [ "$1" = is-system-running ] && [ -e "$SHUTDOWN_SIGN" ] && echo stopping
 "#;
 /// Saves its state a moment after the signal to end.
@@ -120,8 +126,15 @@ fn only_needed_machines_delay_their_shutdown() {
     let cluster = RealCluster::up(&Options::default());
     let [mut first, mut second, mut third] = boot_all(&cluster);
 
+    // systemd stops the daemon beside a program, which saves its state.
+    sh(cluster.dir(), "touch down1.slow");
     first.signal_daemon();
+    soon("the wait of n1", || {
+        first.is_off() || log_of(&cluster, 1).contains("while systemd stops saver.service")
+    });
+    sh(cluster.dir(), "echo saved >n1/state; rm down1.slow");
     soon("the end of n1", || first.is_off());
+    assert_eq!(sh(&cluster.mount(2), "cat state"), "saved\n");
     assert!(!log_of(&cluster, 1).contains("keeping its vote"));
 
     second.signal_daemon();

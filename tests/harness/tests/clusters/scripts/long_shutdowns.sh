@@ -1,5 +1,6 @@
 #!/bin/bash
-# Shuts three booted machines down as docs/operate/maintenance.md says: one alone, all at once, 20 s apart, and by 'pulsar shutdown'.
+# Shuts three booted machines down as docs/operate/maintenance.md says: one alone, all at once, 20 s apart, by 'pulsar shutdown',
+# and one with a mount by hand.
 # On each machine, a unit saves its state as it stops. That of machine 3 first waits until the script lets it go on.
 # Usage: long_shutdowns.sh PULSAR [PART…], as root in an empty directory
 SOURCE=$(realpath "$(dirname "$0")/../../../../..")
@@ -16,6 +17,11 @@ RequiresMountsFor=/mnt
 ExecStart=sleep infinity
 ExecStop=sh -c 'while [ -e /var/tmp/slow ]; do sleep 0.2; done; cat /var/tmp/part >/mnt/state$node'
 TimeoutStopSec=200
+END
+        cat >"root$node/etc/systemd/system/unordered.service" <<END
+[Service]
+ExecStart=sh -c 'cd /mnt; trap "sleep 3; cat /var/tmp/part >unordered; exit" TERM; while :; do sleep 1; done'
+KillMode=mixed
 END
         on $node sh -c 'systemctl daemon-reload; journalctl --flush'
     done
@@ -62,7 +68,10 @@ boot_and_judge() {
     soon saver_runs
 }
 
+# Nothing tells systemd that the second unit needs the mount.
 alone() {
+    on 1 systemctl start unordered
+    soon on 1 sh -c 'pgrep -P "$(systemctl show -P MainPID unordered)" sleep'
     SECONDS=0
     begin_shutdown 1
     soon is_off 1
@@ -71,6 +80,14 @@ alone() {
     if has_logged 1 'keeping its vote'; then return 1; fi
     power_on 1
     soon on 1 grep -x "$part" /mnt/state1
+    on 1 grep -qx "$part" /mnt/unordered
+}
+
+by_hand() {
+    on 1 pulsar node standby n1 >/dev/null
+    on 1 sh -ec 'umount /mnt; mv /etc/fstab /etc/fstab.off; systemctl daemon-reload; mount -t pulsarfs data /mnt'
+    on 1 sh -ec 'mv /etc/fstab.off /etc/fstab; systemctl restart app'
+    alone
 }
 
 at_once() {
@@ -108,7 +125,7 @@ by_command() {
 }
 
 all() {
-    [ $# -gt 0 ] || set -- alone at_once apart by_command
+    [ $# -gt 0 ] || set -- alone at_once apart by_command by_hand
     set_up
     for part; do
         begin_part "$part"
