@@ -17,6 +17,7 @@ use daemon::{mounts, process};
 use failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use reports::answer::{Answer, ProbeScope};
 use reports::size::Size;
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -370,6 +371,20 @@ pub(super) fn warn_of_setup(place: &DaemonChoice) {
     }
 }
 
+/// Asks on a terminal before a stop discards changes that a running daemon would keep.
+fn confirm_unwritten(client: &Client, consent: Consent) -> Outcome<()> {
+    if consent.yes || !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+
+    if let Some(Answer::Error { .. }) = super::umount::flush(client) {
+        let text = "The cluster cannot write now, so a stop loses the unwritten changes of this \
+                    node's programs. pulsard keeps them while it runs.";
+        consent.obtain(&[text.into()])?;
+    }
+    Ok(())
+}
+
 pub(super) fn stop(place: &DaemonChoice, unmount: bool, consent: Consent) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
     // An ordinary user cannot see the daemon, and would hear that it is not running.
@@ -381,7 +396,9 @@ pub(super) fn stop(place: &DaemonChoice, unmount: bool, consent: Consent) -> Out
         bail!("this command needs root; try with sudo");
     }
 
-    super::probes::check(&Client::of(&settings), ProbeScope::Stop, consent)?;
+    let client = Client::of(&settings);
+    super::probes::check(&client, ProbeScope::Stop, consent)?;
+    confirm_unwritten(&client, consent)?;
 
     let losses = || daemon::mounts::keep::loss_notes::stored(&settings);
     let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();

@@ -236,8 +236,8 @@ enum Command {
         /// Also unmount its file systems. Programs then see the directories underneath
         #[arg(long)]
         unmount: bool,
-        /// Do not ask if a disk with the other copies fails its test. The command asks only on a
-        /// terminal
+        /// Do not ask if the stop would lose unwritten changes, or if a disk with the other copies
+        /// fails its test. The command asks only on a terminal
         #[arg(long, short)]
         yes: bool,
     },

@@ -49,11 +49,13 @@ pub(super) fn run(args: &[OsString]) -> ExitCode {
     ExitCode::from(failure::EXIT_MOUNT)
 }
 
-/// Makes this node's changes durable, if the cluster can write.
-pub(super) fn flush(client: &Client) {
-    if client.try_call(Request::Ping, QUICK).is_ok() {
-        let _ = client.try_call(Request::FlushIfPossible, FLUSH_TIME_MAX);
-    }
+/// Makes this node's changes durable, if the cluster can write. Returns the daemon's answer, if it
+/// gives one.
+pub(super) fn flush(client: &Client) -> Option<Answer> {
+    client.try_call(Request::Ping, QUICK).ok()?;
+    client
+        .try_call(Request::FlushIfPossible, FLUSH_TIME_MAX)
+        .ok()
 }
 
 /// Whether the arguments name a bind of a mount that the daemon serves on another directory.

@@ -52,6 +52,17 @@ pub(crate) fn refused(cluster: &RealCluster, node: usize, args: &[&str], why: &s
     );
 }
 
+/// Runs `pulsar …` on a terminal of a node, and types an answer. Returns all that it has printed.
+#[track_caller]
+pub(crate) fn on_terminal(cluster: &RealCluster, node: usize, line: &str, typed: &str) -> String {
+    let program = cluster.program().display();
+    let command = format!("stty cols 2000; {program} --config state/n{node}/pulsar.toml {line}");
+    sh(
+        cluster.dir(),
+        &format!("echo {typed} | script -qc '{command}' /dev/null"),
+    )
+}
+
 /// A node that was added with the ordinary commands. Dropping it stops the node.
 pub(crate) struct Joined {
     pub(crate) pulsar: PathBuf,

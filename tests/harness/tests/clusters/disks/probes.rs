@@ -62,12 +62,7 @@ impl Site {
 
     /// Runs a command on a terminal of n3, and declines its question.
     fn decline(&self, line: &str) -> String {
-        let program = self.cluster.program().display();
-        let command = format!("{program} --config state/n3/pulsar.toml {line}");
-        sh(
-            self.cluster.dir(),
-            &format!("echo n | script -qc '{command}' /dev/null"),
-        )
+        crate::common::on_terminal(&self.cluster, 3, line, "n")
     }
 
     #[track_caller]

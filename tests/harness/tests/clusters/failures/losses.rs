@@ -121,6 +121,8 @@ fn a_stop_that_loses_data_fails() {
         &format!("mkdir -m 755 hooks.d; echo '{hook}' > hooks.d/tell; chmod 755 hooks.d/tell"),
     );
     write_and_kill(&cluster, "23");
+    let asked = on_terminal(&cluster, 1, "stop", "n");
+    assert!(asked.contains("loses the unwritten changes"), "{asked}");
     refused(&cluster, 1, &["stop"], "  /secret\n");
     sh(
         cluster.dir(),
@@ -128,6 +130,11 @@ fn a_stop_that_loses_data_fails() {
     );
     cluster.start(&[1, 2, 3]);
     assert_eq!(causes(&cluster, 3), ["stop"]);
+
+    // A node without unwritten changes has nothing to ask about.
+    cluster.kill(&[1, 2]);
+    let said = on_terminal(&cluster, 3, "stop", "n");
+    assert!(said.contains("pulsard has stopped"), "{said}");
 }
 
 #[test]
