@@ -2,6 +2,7 @@
 
 use super::DaemonChoice;
 use super::cluster::{CHANGE, say_done, unexpected};
+use super::consent::Consent;
 use super::leave::{confirm, confirm_deletion};
 use super::passwords::{is_open, open_listener, read_password};
 use crate::show::terminal::Stream;
@@ -53,6 +54,9 @@ pub(super) enum HaCommand {
         /// Only print the plan
         #[arg(long)]
         dry_run: bool,
+        /// Do not ask on a terminal before the change discards a checkpoint
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Let a service read its settings again, with its --reload or with `systemctl reload`
     Reload(Named),
@@ -234,9 +238,9 @@ pub(super) struct ApplyArgs {
     /// loses its data
     #[arg(long)]
     prune: bool,
-    /// Do not ask before that. Without a terminal, only an empty file or the loss of data needs
-    /// this option
-    #[arg(short, long, requires = "prune")]
+    /// Do not ask before that, or before a change discards a checkpoint. Without a terminal, only
+    /// --prune needs this option, for an empty file or the loss of data
+    #[arg(short, long, conflicts_with = "print")]
     yes: bool,
     /// Let a new store or troupe admit each user of each node without a password
     #[arg(long, conflicts_with = "print")]
@@ -360,11 +364,21 @@ pub(super) fn run(place: &DaemonChoice, command: HaCommand) -> Outcome<u8> {
             name,
             pairs,
             dry_run,
-        } => Order::Set {
-            name,
-            pairs: resolve_pairs(place, pairs)?,
-            dry_run,
-        },
+            yes,
+        } => {
+            let pairs = resolve_pairs(place, pairs)?;
+            if !yes && !dry_run {
+                confirm_new_runs(place, |old| {
+                    let new = language::amend(&old.name, &old.spec, &pairs).ok()?;
+                    (old.name == name).then_some(new.spec)
+                })?;
+            }
+            Order::Set {
+                name,
+                pairs,
+                dry_run,
+            }
+        }
         HaCommand::Reload(Named { name }) => Order::Reload(name),
         HaCommand::Maintenance { name, cancel } => Order::Maintain { name, cancel },
         HaCommand::Status {
@@ -392,12 +406,7 @@ pub(super) fn run(place: &DaemonChoice, command: HaCommand) -> Outcome<u8> {
         HaCommand::Start { name, anew: true } => Order::StartAnew(name),
         HaCommand::Restart(Named { name }) => Order::Restart(name),
         HaCommand::Remove { name, yes } => {
-            let has_work = |item: &ServiceStatus| {
-                item.name == name.as_str()
-                    && item.checkpoint_at.is_some()
-                    && item.state != ServiceState::Done
-            };
-            if !yes && std::io::stdin().is_terminal() && all_items(place)?.iter().any(has_work) {
+            if !yes && std::io::stdin().is_terminal() && with_work(place)?.contains(&name) {
                 confirm(&format!(
                     "This deletes the checkpoint of {name}, with all work that is not in its files."
                 ))?;
@@ -406,6 +415,52 @@ pub(super) fn run(place: &DaemonChoice, command: HaCommand) -> Outcome<u8> {
         }
     };
     carry_out(place, order)
+}
+
+/// The services whose checkpoints hold unfinished work.
+fn with_work(place: &DaemonChoice) -> Outcome<Vec<Name>> {
+    let mut names = Vec::new();
+    for item in all_items(place)? {
+        if item.checkpoint_at.is_some() && item.state != ServiceState::Done {
+            names.extend(item.name.parse::<Name>());
+        }
+    }
+    Ok(names)
+}
+
+/// Asks on a terminal before a change discards such work. `change` gives the next description of a
+/// service, unless it stays as it is. The daemon reports a description with a mistake.
+fn confirm_new_runs(
+    place: &DaemonChoice,
+    change: impl Fn(&language::Entry) -> Option<Spec>,
+) -> Outcome<()> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+    let working = with_work(place)?;
+    if working.is_empty() {
+        return Ok(());
+    }
+
+    let mut consequences = Vec::new();
+    for old in present_entries(place)? {
+        let new = change(&old).and_then(|spec| spec.complete().ok());
+        if working.contains(&old.name) && new.is_some_and(|new| !old.spec.has_same_run(&new)) {
+            consequences.push(format!(
+                "This starts {} from its beginning, and deletes its checkpoint, with all work that \
+                 is not in its files.",
+                old.name
+            ));
+        }
+    }
+    Consent::default().obtain(&consequences)
+}
+
+fn present_entries(place: &DaemonChoice) -> Outcome<Vec<language::Entry>> {
+    let printed =
+        expect_answer!(ask_with(place, Order::Print, drop)?, Answer::Done { text } => text);
+    language::read(printed.as_bytes())
+        .map_err(|(_, why)| Failure::new(format!("cannot read the present services: {why}")))
 }
 
 /// Shows notes and progress, and passes the other interim answers on.
@@ -628,10 +683,7 @@ fn refuse_new_open_listeners(place: &DaemonChoice, entries: &[language::Entry]) 
         return Ok(());
     }
 
-    let printed =
-        expect_answer!(ask_with(place, Order::Print, drop)?, Answer::Done { text } => text);
-    let existing = language::read(printed.as_bytes())
-        .map_err(|(_, why)| Failure::new(format!("cannot read the present services: {why}")))?;
+    let existing = present_entries(place)?;
     for entry in open {
         let is_same = |old: &language::Entry| old.name == entry.name && is_open(&old.spec);
         if !existing.iter().any(is_same) {
@@ -672,6 +724,12 @@ pub(super) fn apply(place: &DaemonChoice, args: &ApplyArgs) -> Outcome<u8> {
     })?;
     if !args.no_password {
         refuse_new_open_listeners(place, &entries)?;
+    }
+    if !args.yes && !args.dry_run {
+        confirm_new_runs(place, |old| {
+            let new = entries.iter().find(|entry| entry.name == old.name)?;
+            Some(new.spec.clone())
+        })?;
     }
 
     let mut omitted = if args.prune && !args.dry_run {

@@ -525,7 +525,10 @@ pub fn plain_key(key: &str) -> String {
 
 /// Applies the pairs of `pulsar ha set` to a description. A key that stands several times gets a
 /// list, and an empty value unsets it.
-pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Result<Entry, String> {
+///
+/// # Errors
+/// The first mistake.
+pub fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Result<Entry, String> {
     let mut spec = spec.clone();
     let mut values = BTreeMap::<String, Vec<String>>::new();
     let keys = SECTIONS

@@ -399,7 +399,7 @@ impl Spec {
     }
 
     /// Whether the checkpoints of this description serve the other one.
-    pub(crate) fn has_same_run(&self, other: &Spec) -> bool {
+    pub fn has_same_run(&self, other: &Spec) -> bool {
         let is_harmless = |(key, restarts): &(&str, bool)| {
             !restarts || ["with", "keep", "unfenced"].contains(key) || *key == "ip" && !self.hold
         };

@@ -161,6 +161,21 @@ fn moves_and_restarts_lose_no_step() {
         on(&cluster, 1, line);
     }
 
+    // Only a change that costs the checkpoint needs consent.
+    let printed = on(&cluster, 1, "apply --print");
+    let changed = format!("{printed}env.A = '1'\n");
+    fs::write(cluster.dir().join("same.toml"), printed).unwrap();
+    fs::write(cluster.dir().join("changed.toml"), changed).unwrap();
+    for (line, answer) in [
+        ("ha set count env=A=1", "deletes its checkpoint"),
+        ("apply changed.toml", "deletes its checkpoint"),
+        ("apply same.toml", "nothing to change"),
+        ("ha set count stop_time=3min", "without a restart"),
+    ] {
+        let said = on_terminal(&cluster, 1, line, "n");
+        assert!(said.contains(answer), "{line}: {said}");
+    }
+
     fs::write(journal.with_extension("end"), "").unwrap();
     soon("it is done", || {
         service(&cluster, 3, "count")["state"] == "done"
