@@ -92,7 +92,7 @@ see_all_well() {
 # A guest that was cut off reports the unsynced file of its writer, if it had one.
 acknowledge_losses() {
     admin a 'pulsar losses' || true
-    admin a 'pulsar losses ack'
+    admin a 'pulsar losses ack --yes'
 }
 
 rollbacks_found() { on a 'journalctl -b -u pulsard' | grep -c 'rolled back' || true; }

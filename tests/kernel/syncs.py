@@ -147,7 +147,7 @@ def crash(name):
         time.sleep(1)
         dev("start", 1)
         assert call.result(120) == (errno.EIO if KERNEL >= (6, 9) else errno.ENOTCONN)
-    on(1, "losses", "ack")
+    on(1, "losses", "ack", "--yes")
     # The next daemon reports the same loss, unless the call has waited for it.
     if KERNEL < (6, 9):
         forget_error()
@@ -230,7 +230,7 @@ def stop_without_quorum(name):
     soon(lambda: not os.path.exists(f"/proc/{pid}/fd/0"))
     dev("resume", 2, 3)
     dev("start", 1)
-    on(1, "losses", "ack")
+    on(1, "losses", "ack", "--yes")
     forget_error()
 
 

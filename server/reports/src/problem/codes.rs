@@ -716,8 +716,8 @@ problem_codes! {
             a full quota; that report ends when you remove or replace the file. \"Cannot tell\" \
             means that no write was undone, but [another node may have held a program's \
             lock](semantics.md#locks). The problem stays on all nodes, even across restarts.",
-        remedy: "Run `pulsar losses`, and check or restore the files that it lists. Then run \
-            `pulsar losses ack`.",
+        remedy: "Run `pulsar losses`, kill the barred programs that it lists, and check or restore \
+            its files. Then run `pulsar losses ack`.",
     }
     ProgramsBlocked = "programs_barred" {
         topic: ProblemTopic::Losses,

@@ -18,8 +18,8 @@ pub(super) fn problem(loss: &Loss) -> Problem {
     } else if loss.is_unproved {
         "'pulsar losses' lists the barred programs; restart them, and then run 'pulsar losses ack'"
     } else {
-        "'pulsar losses' lists the files and the barred programs; check them, and then run 'pulsar \
-         losses ack'"
+        "'pulsar losses' lists the files and the barred programs; kill those programs, check the \
+         files, and then run 'pulsar losses ack'"
     };
     let what = loss.to_string();
     let mut problem = Problem::new(ProblemCode::DataLost, what, action).of_node(&loss.node);

@@ -270,7 +270,7 @@ impl Rounds {
     /// Acknowledges the losses of all nodes. That fails while a node is still away, so the caller
     /// repeats it.
     fn forgive(&self) {
-        drop(self.cluster.pulsar(1, &["losses", "ack"]));
+        drop(self.cluster.pulsar(1, &["losses", "ack", "--yes"]));
     }
 
     /// Watches the calls that take long. Returns how many of them broke a rule.

@@ -179,7 +179,7 @@ fn a_crash_blocks_the_sessions_it_undoes() {
     );
     assert_eq!(blocked.matches("barred").count(), 1, "{blocked}");
 
-    pulsar(&cluster, 1, &["losses", "ack"]);
+    pulsar(&cluster, 1, &["losses", "ack", "--yes"]);
     assert_eq!(
         cluster.status(3).expect("a status")["barred"],
         serde_json::json!([])
@@ -206,7 +206,7 @@ fn an_acknowledged_loss_fails_only_fsync() {
     drop(hold);
     cluster.start(&[1]);
     assert!(script.is_refused("mkdir n1/next"), "the session is barred");
-    pulsar(&cluster, 1, &["losses", "ack"]);
+    pulsar(&cluster, 1, &["losses", "ack", "--yes"]);
     sh(&cluster.mount(1), "! mv log moved");
     refused(&cluster, 1, &["sync"], "is lost");
     for _ in 0..2 {
@@ -250,7 +250,7 @@ fn an_acknowledgement_reaches_a_restarting_node() {
         })
         .expect("the pipe");
         sh(&state, "mv saved disks.json");
-        pulsar(&cluster, 2, &["losses", "ack"]);
+        pulsar(&cluster, 2, &["losses", "ack", "--yes"]);
         pipe.write_all(&fs::read(state.join("disks.json")).expect("the file"))
             .expect("the daemon reads");
     });

@@ -81,7 +81,8 @@ fn losses_stay_until_they_are_acknowledged() {
     cluster.wait_status(2, "it is a member", SOON, |status| {
         status["current"] == true
     });
-    pulsar(&cluster, 2, &["losses", "ack"]);
+    refused(&cluster, 2, &["losses", "ack"], "n1 does not answer");
+    pulsar(&cluster, 2, &["losses", "ack", "--yes"]);
     assert!(!has_lost(&cluster.status(3).expect("a status")));
 
     cluster.start(&[1]);

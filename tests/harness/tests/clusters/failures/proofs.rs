@@ -1,7 +1,7 @@
 //! A node keeps a lock exactly if the others can prove that they have not had it, whatever has
 //! happened to their daemons.
 
-use crate::common::{Joined, SOON, free_address, pulsar, soon};
+use crate::common::{Joined, SOON, free_address, on_terminal, pulsar, refused, soon};
 use crate::failures::blocking::{daemon, worker};
 use crate::failures::ordinary::keeps_files_in_crashes;
 use harness::LATE;
@@ -69,6 +69,16 @@ fn a_rebooted_node_cannot_tell() {
         let status = cluster.status(1).expect("a status")["problems"].to_string();
         assert!(status.contains("data_lost"), "{status}");
         assert_eq!(status.contains("cannot tell"), !has_rival, "{status}");
+
+        // The holder would go on without its lock, so an acknowledgement needs consent or its end.
+        if has_rival {
+            let asked = on_terminal(&cluster, 2, "losses ack", "n");
+            assert!(asked.contains("nothing was changed"), "{asked}");
+        } else {
+            refused(&cluster, 2, &["losses", "ack"], "it has lost a lock");
+        }
+        assert!(pulsar(&cluster, 2, &["losses"]).contains("barred"));
+        drop(holder);
         pulsar(&cluster, 1, &["losses", "ack"]);
         cluster.wait_healthy();
     }

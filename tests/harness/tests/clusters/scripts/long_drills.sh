@@ -176,7 +176,7 @@ all() {
     check_files
     if [ "$fault" = crashes ]; then
         ((rounds == 0 || restarts > 0)) || fail "no crash has barred a program"
-        on 1 pulsar losses ack >/dev/null
+        on 1 pulsar losses ack --yes >/dev/null
         echo "$rounds crashes, $restarts restarts of units; all programs worked again within $slowest s"
     else
         ((rounds < 2 || deaths > 0)) || fail "the cluster has never declared n1 dead"

@@ -9,7 +9,7 @@ TOP=/run/pulsar/volumes/mounts/pulsar.volumes/volumes
 writes() { says '^ok' api "$PODS/$1/log?sinceSeconds=1&tailLines=1"; }
 never_failed() { says '^ok' api "$PODS/$1/log" && fails says failed api "$PODS/$1/log" && restarted "$1" 0; }
 driver_pid() { on "$1" systemctl show --value -p MainPID pulsar-volumes; }
-is_whole() { on 1 pulsar losses ack && on 1 pulsar status -x; }
+is_whole() { on 1 pulsar losses ack --yes && on 1 pulsar status -x; }
 purge_removed() { on 1 sh -c 'pulsar volume list --json | jq -r ".removed[].id" | xargs -rn1 pulsar volume purge --yes' >/dev/null; }
 has_volumes() { purge_removed; says "^$1\$" on 1 sh -c "pulsar volume list >/dev/null && find $TOP -mindepth 1 -maxdepth 1 -type d | wc -l"; }
 has_snapshots() { says "^$1\$" on 1 sh -c "ls $TOP/../.snapshots | wc -l"; }

@@ -102,7 +102,7 @@ fn outage(cluster: &RealCluster, (fault, recovery): (&str, &str), has_successor:
 
     sh(&observer, "qemu-img check -q -U image");
     cluster.wait_healthy();
-    pulsar(cluster, 1, &["losses", "ack"]);
+    pulsar(cluster, 1, &["losses", "ack", "--yes"]);
 }
 
 /// virtual-machines.md: "If the node was only cut off, and returns after you have started the guest

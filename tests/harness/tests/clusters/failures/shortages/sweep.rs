@@ -333,7 +333,7 @@ fn play(site: &Site, scenario: Scenario) {
     cluster.wait_status(JUDGE, "all is well", SOON, |status| {
         let problems = status["problems"].as_array().expect("a list");
         if scenario.may_lose() && !problems.is_empty() {
-            pulsar(cluster, JUDGE, &["losses", "ack"]);
+            pulsar(cluster, JUDGE, &["losses", "ack", "--yes"]);
         }
         problems.is_empty()
     });
