@@ -14,8 +14,12 @@ set_up() {
     on 1 pg_createcluster "$VERSION" main -d /mnt/pg --start-conf manual -o listen_addresses='*' -- --data-checksums >/dev/null
     echo 'host all all 10.88.0.0/24 trust' >>"root1/etc/postgresql/$VERSION/main/pg_hba.conf"
     for node in 2 3; do cp -a root1/etc/postgresql "root$node/etc"; cp -a root1/var/log/postgresql "root$node/var/log"; done
+    # pg_ctlcluster clears the server's environment, so another command of the unit shows it.
+    mkdir "root1/etc/systemd/system/$UNIT.d"
+    printf '[Service]\nExecStartPre=sh -c "printenv NOTE >/var/tmp/note"\n' >"root1/etc/systemd/system/$UNIT.d/note.conf"
+    on 1 systemctl daemon-reload
     on 1 pulsar ha add db --unit "$UNIT" --dir /mnt/pg --ip $ADDRESS --check 'pg_isready -q' --env 'NOTE=100% "$sure"'
-    on 1 grep -zxF 'NOTE=100% "$sure"' "/proc/$(on 1 systemctl show -P MainPID "$UNIT")/environ"
+    grep -xF '100% "$sure"' root1/var/tmp/note
     pgbench -q -i -s 2 -h $ADDRESS -U postgres
 }
 
