@@ -58,6 +58,7 @@ survive() {
     term=$(field $other term) total=$(ask 'select count(*) from pgbench_history')
     pgbench -h $ADDRESS -U postgres -c $CLIENTS -T 600 -n >bench 2>&1 &
     local load=$!
+    soon eval '(($(ask "select count(*) from pgbench_history") > total + CLIENTS))'
     sleep 1.$((RANDOM % 10))
     case $fault in
         shutdown) kill -RTMIN+4 "$(init_of "$owner")"; soon is_off "$owner" ;;
