@@ -63,7 +63,7 @@ fn rescue_without_n2(cluster: &RealCluster) {
         status["nodes"][1]["up"] == false
     });
     keep(cluster, "n1");
-    pulsar(cluster, 3, &["losses", "ack"]);
+    pulsar(cluster, 3, &["losses", "ack", "--yes"]);
 }
 
 #[test]

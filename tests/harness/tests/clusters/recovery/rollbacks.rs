@@ -47,7 +47,7 @@ fn until_repaired(cluster: &RealCluster) {
     cluster.fsck(2);
     let losses = cluster.pulsar(3, &["losses"]).expect("an answer").text;
     assert!(losses.contains("restored from older images"), "{losses}");
-    pulsar(cluster, 3, &["losses", "ack"]);
+    pulsar(cluster, 3, &["losses", "ack", "--yes"]);
     cluster.wait_healthy();
 }
 
