@@ -52,7 +52,8 @@ impl Directory {
 pub(super) enum Preference {
     /// A path below a mount of the whole file system means the file there.
     Mount,
-    /// A path begins at the root, if that is possible. Scripts for `--dir` rely on this.
+    /// A path begins at the root, if only that reading is possible. Scripts for `--dir` rely on
+    /// this.
     Root,
 }
 
@@ -319,13 +320,10 @@ pub(super) fn within(
 
             let [first, second] = [preferred, &below].map(|path| show_path(&path.0));
             let doubt = format!("{} can mean {fs}:{first} or {fs}:{second}", show_dir(text));
-            if is_possible && preference == Preference::Mount {
+            if is_possible && (preference == Preference::Mount || exists(&below)?) {
                 return Err(usage(format!("{doubt}; write one of these")));
             }
             if is_possible {
-                if exists(&below)? {
-                    tell!("warning: {doubt}; this command takes the first");
-                }
                 return Ok(preferred.clone());
             }
         }

@@ -104,10 +104,12 @@ refused 'no mount on this machine' pulsar du other:/apps
 
 : A path from the root keeps its meaning, or the command refuses.
 mkdir -p "n1$PWD/apps/wiki"; echo twin >"n1$PWD/apps/wiki/page"; pulsar snapshot create dev@twins
-pulsar send dev@twins --dir "$PWD/apps/wiki" 2>said | pulsar receive twin; grep twin twin/page; grep 'can mean' said
+refused 'can mean' pulsar send dev@twins --dir "$PWD/apps/wiki"
+refused 'can mean' pulsar replicate add dev "$PWD/twin" --dir "$PWD/apps/wiki"
+pulsar send dev@twins --dir "dev:$PWD/apps/wiki" | pulsar receive twin; grep twin twin/page
 refused 'can mean' pulsar snapshot restore dev@twins "$PWD/apps/wiki" --yes
 (cd n1/received; pulsar send dev@twins --dir apps/wiki) | pulsar receive relative; grep old relative/page
-(cd n1/received; pulsar send dev@twins --dir .) | pulsar receive dot; grep old dot/apps/wiki/page
+from_inside() { (cd n1/received; "$@"); }; refused 'can mean' from_inside pulsar send dev@twins --dir .
 
 : That also holds once only a snapshot or a schedule has its directory.
 mkdir -p "n1$PWD/n1"; echo inner >"n1$PWD/n1/page"; pulsar snapshot create dev@gone
@@ -116,7 +118,8 @@ pulsar snapshot schedule dev --path "dev:$PWD/apps/wiki" --daily 1
 mv "n1$PWD/apps" n1/moved-apps; mv "n1$PWD/n1" n1/moved-n1; echo today >n1/apps/wiki/page
 refused 'can mean' pulsar snapshot restore dev@gone "$PWD/apps" --yes; grep today n1/apps/wiki/page
 refused 'can mean' pulsar snapshot diff dev@gone --dir "$PWD/apps"
-pulsar send dev@gone --dir "$PWD/n1" | pulsar receive gone; grep inner gone/page; test ! -e gone/apps
+refused 'can mean' pulsar send dev@gone --dir "$PWD/n1"
+pulsar send dev@gone --dir "dev:$PWD/n1" | pulsar receive gone; grep inner gone/page; test ! -e gone/apps
 refused 'can mean' pulsar snapshot schedule dev --path "$PWD/apps/wiki" --remove
 pulsar snapshot schedule dev --path "dev:$PWD/apps/wiki" --remove
 umount apps
