@@ -5,6 +5,7 @@ mod paths;
 mod schedule;
 
 use super::cluster::{CHANGE, say_done};
+use super::consent::ask_to_continue;
 use super::{DaemonChoice, restore, snapshot_names};
 use crate::show::tables::Narrow;
 use crate::show::{json, table_with};
@@ -17,6 +18,7 @@ use reports::rules::schedule::name_at;
 use reports::size::{duration, human};
 use reports::snapshots::{NextRun, SnapshotList, SnapshotOrder, SnapshotStatus};
 use reports::status::SCHEMA_VERSION;
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 /// The tag of a hold for which the user has named none.
@@ -55,6 +57,9 @@ pub(super) enum SnapshotCommand {
         /// Only show what would be deleted, and the space that this would free
         #[arg(short = 'n', long)]
         dry_run: bool,
+        /// Do not ask before a range is deleted. The command asks only on a terminal
+        #[arg(long, short)]
+        yes: bool,
         /// ZFS needs this to name what it deletes
         #[arg(short = 'v', hide = true)]
         _verbose: bool,
@@ -131,8 +136,16 @@ pub(super) fn ask(place: &DaemonChoice, request: Request) -> Outcome<Answer> {
 pub(super) fn run(place: &DaemonChoice, command: SnapshotCommand) -> Outcome<u8> {
     match command {
         SnapshotCommand::Create { fs, name, paths } => create(place, &fs, name, &paths)?,
-        SnapshotCommand::Delete { which, dry_run, .. } => {
+        SnapshotCommand::Delete {
+            which,
+            dry_run,
+            yes,
+            ..
+        } => {
             let (fs, names) = snapshot_names::some(&which.fs, which.names)?;
+            if !dry_run && !yes {
+                confirm_ranges(place, &fs, &names)?;
+            }
             carry_out(place, fs, SnapshotOrder::Delete { names, dry_run })?;
         }
         SnapshotCommand::Hold(args) => {
@@ -167,6 +180,21 @@ pub(super) fn run(place: &DaemonChoice, command: SnapshotCommand) -> Outcome<u8>
 
 fn carry_out(place: &DaemonChoice, fs: String, order: SnapshotOrder) -> Outcome<()> {
     say_done(ask(place, Request::Snapshots(fs, order))?).map(drop)
+}
+
+/// Asks on a terminal before a range is deleted, because the user has not named its snapshots.
+fn confirm_ranges(place: &DaemonChoice, fs: &str, names: &[String]) -> Outcome<()> {
+    let has_range = names.iter().any(|name| name.contains(".."));
+    if !has_range || !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+
+    let preview = SnapshotOrder::Delete {
+        names: names.to_vec(),
+        dry_run: true,
+    };
+    carry_out(place, fs.into(), preview)?;
+    ask_to_continue(std::io::stdin().lock())
 }
 
 fn create(place: &DaemonChoice, fs: &str, name: Option<String>, paths: &[PathBuf]) -> Outcome<()> {

@@ -107,6 +107,9 @@ timeout 30 sh -c 'until [ "$(stat -c %a copy/zero)" = 666 ]; do sleep 0.1; done'
 const BY_HAND: &str = r#"
 echo 1 >n1/file; pulsar snapshot create dev@a; seq 100000 >n1/file; pulsar snapshot create dev@b
 pulsar send dev@b --from a >stream; for to in plain copy; do pulsar send dev@a | pulsar receive $to; done
+declined 'would delete a, b' 'pulsar snapshot delete dev@a..b'; test "$(ls n1/.snapshots | xargs)" = 'a b'
+script -qec 'pulsar snapshot delete dev@a..b --yes' /dev/null </dev/null | grep 'deleted a, b'
+
 head -c 100000 stream | refused 'cut off' pulsar receive plain --in-place
 grep -e --state plain/PULSAR-INCOMPLETE-COPY.txt
 pulsar receive plain <stream; test "$(ls plain)" = file; test "$(stat -c %y plain)" = "$(stat -c %y n1)"
