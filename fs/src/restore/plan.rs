@@ -156,6 +156,12 @@ impl Plan {
         changed.into_iter().map(|id| id.ino).collect()
     }
 
+    /// Whether removed files come back with their old change times, because new ones do not fit.
+    #[must_use]
+    pub fn keeps_old_times(&self) -> bool {
+        self.change_time == ChangeTime::Old
+    }
+
     /// Lets a file that cannot return to its old name keep its present one. The file that should
     /// get that name then fails too.
     fn spare_failed_files(&mut self) {

@@ -84,6 +84,9 @@ pub(super) struct RestoreArgs {
     /// Restore even while programs, services or containers use the files. That can ruin their data
     #[arg(long)]
     force: bool,
+    /// Restore even without space for new change times. A backup by date then misses the files
+    #[arg(long)]
+    allow_old_times: bool,
     /// ZFS needs this to roll back past later snapshots. A restore keeps them
     #[arg(short = 'r', hide = true)]
     _past_later: bool,
@@ -118,11 +121,12 @@ impl Present {
 pub(super) struct Manner {
     present: Present,
     beside_programs: BesidePrograms,
+    needs_new_times: bool,
 }
 
 impl Manner {
     /// What the flags of a command ask for.
-    pub(super) fn of(no_save: bool, force: bool) -> Manner {
+    pub(super) fn of(no_save: bool, force: bool, allow_old_times: bool) -> Manner {
         Manner {
             present: Present::of(no_save),
             beside_programs: if force {
@@ -130,6 +134,7 @@ impl Manner {
             } else {
                 BesidePrograms::Refuse
             },
+            needs_new_times: !allow_old_times,
         }
     }
 
@@ -293,6 +298,7 @@ impl Site {
             saves: manner.present != Present::Goes,
             keeps_forever: manner.present == Present::Stays,
             beside_programs: manner.beside_programs,
+            needs_new_times: manner.needs_new_times,
             only_plans,
             later_paths,
         };
@@ -307,7 +313,7 @@ impl Site {
             expect_answer!(answer, Answer::Transfer(TransferReport::Restored(report)) => report);
         if report.old_change_times > 0 {
             tell!(
-                "warning: a full backup is due: {} has no room for new change times, so a backup \
+                "warning: a full backup is due: {} has no space for new change times, so a backup \
                  by date skips {} of the restored files",
                 self.fs,
                 report.old_change_times
@@ -328,6 +334,8 @@ impl Site {
             } else {
                 BesidePrograms::Proceed
             },
+            // A stream has no flag that could override the refusal.
+            needs_new_times: false,
         };
 
         let later_paths = Vec::new();
@@ -598,6 +606,7 @@ pub(super) fn directory(
         no_save: manner.present == Present::Goes,
         yes: true,
         force: manner.is_forced(),
+        allow_old_times: !manner.needs_new_times,
         _past_later: false,
         json: false,
     };
@@ -768,6 +777,7 @@ fn restore_beside(place: &DaemonChoice, args: RestoreArgs, ignores_tenants: bool
         no_save,
         yes,
         force,
+        allow_old_times,
         json: as_json,
         ..
     } = args;
@@ -787,7 +797,7 @@ fn restore_beside(place: &DaemonChoice, args: RestoreArgs, ignores_tenants: bool
     let _hold = SourceHold::take(place, &fs, &snapshot, force)?;
 
     // Nothing changes before the administrator has accepted all of it.
-    let manner = Manner::of(no_save, force);
+    let manner = Manner::of(no_save, force, allow_old_times);
     for (located, site) in &targets {
         site.refuse_part_of_replica()?;
         super::volume::require_no_tenant(place, &fs, &show_path(&located.0), ignores_tenants)?;
@@ -816,6 +826,8 @@ fn restore_beside(place: &DaemonChoice, args: RestoreArgs, ignores_tenants: bool
         let later_paths = std::mem::take(&mut later_paths);
         let report = site.order_restore(&snapshot, manner, Step::Change { later_paths })?;
         has_failures |= report.failed > 0;
+        // Programs can take the space for the change times after the plan.
+        has_failures |= report.old_change_times > 0 && !allow_old_times;
         if let Some(saved) = &report.saved {
             warn_if_saved_whole(place, &fs, &snapshot, saved, &path);
         }

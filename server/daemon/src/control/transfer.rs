@@ -261,6 +261,9 @@ pub struct RestoreOrder {
     /// What happens if programs use the files that would change.
     #[serde(default)]
     pub beside_programs: BesidePrograms,
+    /// Whether it refuses if the files that come back cannot get new change times.
+    #[serde(default)]
+    pub needs_new_times: bool,
     /// The printable paths that the same command restores next. They count as interrupted from this
     /// order's first change on.
     #[serde(default)]

@@ -130,6 +130,15 @@ impl Opened {
             );
         }
 
+        if order.needs_new_times && plan.keeps_old_times() {
+            bail!(
+                "{} has no space for new change times, so a backup by date would miss the restored \
+                 files. Nothing was changed; free some space, or add --allow-old-times and then \
+                 make a full backup",
+                self.name
+            );
+        }
+
         meter.set("looking for programs that use the files", 0, 0);
         self.require_no_users(&plan.changed_files(), order.beside_programs)
             .await?;

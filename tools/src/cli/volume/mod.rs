@@ -96,6 +96,9 @@ pub(super) enum VolumeCommand {
         /// their data
         #[arg(long)]
         force: bool,
+        /// Restore even without space for new change times. A backup by date then misses the files
+        #[arg(long)]
+        allow_old_times: bool,
     },
     /// Delete a volume with all its data, at once. No container may use it
     Remove {
@@ -391,6 +394,7 @@ pub(super) fn run(place: &DaemonChoice, command: VolumeCommand) -> Outcome<u8> {
             no_save,
             yes,
             force,
+            allow_old_times,
         } => {
             let snapshot = volume.snapshot_name(volumes, &snapshot)?;
             removed::suggest_undelete(volumes, &volume.text);
@@ -404,7 +408,7 @@ pub(super) fn run(place: &DaemonChoice, command: VolumeCommand) -> Outcome<u8> {
             volumes.path(&format!("{name}@{snapshot}").parse()?)?;
             let path = volumes.path(&Handle::Volume(name.clone()))?;
             require_unmounted(place, &name)?;
-            let manner = super::restore::Manner::of(no_save, force);
+            let manner = super::restore::Manner::of(no_save, force, allow_old_times);
             if !yes {
                 refuse_before_asking(volumes, &name)?;
                 super::restore::confirm_directory(place, name.fs(), &snapshot, &path, manner)?;

@@ -97,7 +97,7 @@ fn overwritten_files_return_at_forty_percent() {
 /// The file `backup` has the time of the last full backup.
 const BACKUPS: &str = r#"
 pulsar mkfs small --copies 1 --size 64M; mkdir small; pulsar mount small small; trap 'umount -l small' EXIT
-restore() { sleep 0.1; touch backup; sleep 0.1; pulsar snapshot restore small@$1 /$1 --yes 2>said; }
+restore() { sleep 0.1; touch backup; sleep 0.1; pulsar snapshot restore small@$1 /$1 --yes ${2:-} 2>said; }
 found() { find small/$1 -type f -cnewer backup | wc -l; }
 mkdir small/few small/many; (cd small/few; seq 15 | xargs touch; echo old >same; touch -d 2020-01-01 same)
 (cd small/many; seq 2000 | xargs touch)
@@ -109,7 +109,8 @@ restore few; test "$(found few)" = 16; test ! -s said
 
 rm -r small/many; sync -f small; free=$(df -k --output=avail small | tail -n1)
 head -c $((free - 6000))K /dev/zero >small/large; sync -f small
-restore many; grep 'a full backup is due.* 2000 ' said; test "$(ls small/many | wc -l)" = 2000
+if restore many; then exit 1; fi; grep 'would miss.*--allow-old-times' said; test ! -e small/many
+restore many --allow-old-times; grep 'a full backup is due.* 2000 ' said; test "$(ls small/many | wc -l)" = 2000
 "#;
 
 #[test]
