@@ -140,8 +140,7 @@ impl Opened {
         }
 
         meter.set("looking for programs that use the files", 0, 0);
-        self.require_no_users(&plan.changed_files(), order.beside_programs)
-            .await?;
+        self.exclude_users(&plan.changed_files(), order).await?;
         Ok(plan)
     }
 

@@ -1,4 +1,5 @@
-//! Asks all nodes which programs rely on the files that a restore would change.
+//! Asks all nodes which programs rely on the files that a restore would change, and takes
+//! their locks from the nodes that are down.
 //!
 //! Invariants:
 //! - Each node that is up has answered, or the result names it. Silence never counts as a no.
@@ -11,21 +12,28 @@ use crate::base::questions::{LocksReply, UsersQuestion, UsersReply};
 use crate::snapshots::SnapshotTopic;
 use cluster::config::Level;
 use cluster::{BoxFuture, FsId, NodeId, VecSet};
+use failure::{Context, Outcome};
 use fs::Ino;
 use reports::names::show_name;
 use reports::status::facts::NodeFacts;
 use reports::status::node_name;
 use reports::users::{FileUse, FileUser, UserCensus};
 use sld::ObjectId;
+use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 /// The most files in one question.
 const FILES_MAX: usize = 65_536;
 /// The most users in one reply.
 const USERS_MAX: usize = 64;
+/// The most files whose locks are being asked for at a time.
+const LOCK_QUERIES_MAX: usize = 128;
+/// A lock owner that stands for no process, so that the locks of all processes conflict with it.
+const NO_OWNER: u64 = u64::MAX;
 /// How long a node may take to answer. It may have to read much of `/proc`.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 /// The pause before a node gets a question again.
@@ -126,6 +134,41 @@ impl SnapshotTopic {
             }
         }
         census
+    }
+
+    /// Whether a node is down, so that [`SnapshotTopic::users_of`] cannot ask it.
+    pub fn has_absent_node(&self) -> bool {
+        self.base.config().nodes.values().any(|node| !node.up)
+    }
+
+    /// Takes the locks on these files from the nodes that are down, whose programs then get `EIO`
+    /// when they return. It only asks whether the files are free, because that answer binds like a
+    /// lock. Returns whether all were free.
+    ///
+    /// # Errors
+    /// If the daemon stops.
+    pub async fn void_absent_locks(&self, files: &BTreeSet<Ino>) -> Outcome<bool> {
+        let mut are_free = true;
+        let files = Vec::from_iter(files.iter().copied());
+        for chunk in files.chunks(LOCK_QUERIES_MAX) {
+            let mut queries = JoinSet::new();
+            for ino in chunk {
+                for space in [LockSpace::Record, LockSpace::Flock] {
+                    let locks = self.base.locks.clone();
+                    let object = ino.object();
+                    let target = LockTarget { object, space };
+                    queries.spawn(async move {
+                        let query = locks.query(target, NO_OWNER, LockRange::ALL, LockKind::Write);
+                        query.await
+                    });
+                }
+            }
+            for answer in queries.join_all().await {
+                let answer = answer.context(|| "cannot ask for the locks of the files".into())?;
+                are_free &= answer == LockAnswer::Free;
+            }
+        }
+        Ok(are_free)
     }
 
     /// Repeats a question until each node has answered it or is down, or the time is over. Adds the

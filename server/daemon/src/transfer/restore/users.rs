@@ -3,9 +3,13 @@
 //! Such a program keeps what it has cached, such as the tables of a disk image, and then writes a
 //! file that is neither the snapshot's nor its own.
 //!
-//! Excludes: the programs that begin after the check, and those of nodes that are down.
+//! A node that is down cannot answer, and a refusal would block each restore while a machine is
+//! dead. So that node loses its locks on the files instead.
+//!
+//! Excludes: the programs that begin after the check, and those without a lock on a node that is
+//! down.
 
-use crate::control::transfer::BesidePrograms;
+use crate::control::transfer::{BesidePrograms, RestoreOrder};
 use crate::transfer::Opened;
 use failure::{Outcome, bail};
 use fs::Ino;
@@ -20,12 +24,34 @@ const USERS_SHOWN: usize = 8;
 const PATH_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl Opened {
-    /// Fails if a program relies on one of these files, or some node cannot tell.
-    pub(in crate::transfer) async fn require_no_users(
+    /// Makes sure that no program goes on with the files that a restore is about to change. An
+    /// order that only plans takes no lock from anybody.
+    pub(super) async fn exclude_users(
         &self,
         files: &BTreeSet<Ino>,
-        rule: BesidePrograms,
+        order: &RestoreOrder,
     ) -> Outcome<()> {
+        let snapshots = &self.node.snapshots;
+        // A node can return or leave during the search, and is not asked in either case.
+        let had_absent_node = snapshots.has_absent_node();
+        self.require_no_users(files, order.beside_programs).await?;
+        let has_missed_node = had_absent_node || snapshots.has_absent_node();
+        if order.only_plans || !has_missed_node {
+            return Ok(());
+        }
+
+        let are_free = snapshots.void_absent_locks(files).await?;
+        if !are_free && order.beside_programs != BesidePrograms::Proceed {
+            bail!(
+                "a program has just locked a file that the restore would change. No file was \
+                 changed; try again"
+            );
+        }
+        Ok(())
+    }
+
+    /// Fails if a program relies on one of these files, or some node cannot tell.
+    async fn require_no_users(&self, files: &BTreeSet<Ino>, rule: BesidePrograms) -> Outcome<()> {
         let or_force = match rule {
             BesidePrograms::Refuse => ", or add --force to restore beneath them",
             BesidePrograms::RefuseForStream => "",

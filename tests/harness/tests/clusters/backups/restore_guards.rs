@@ -89,6 +89,38 @@ one snapshot restore dev@old /app --yes; grep old n2/app/data; stop
 if is_interrupted; then exit 1; fi
 "#;
 
+/// Three programs on n2 lock a file each. Once `go` exists, they write to it.
+const LOCKED_ON_N2: &str = r#"
+mkdir n1/vms; for name in record whole other; do echo old >n1/vms/$name; done; one snapshot create dev@guests
+echo new | tee n1/vms/record >n1/vms/whole; sync n1/vms/*
+cat >guest.py <<'END'
+import fcntl, os, sys, time
+name = sys.argv[1]
+file = os.open("n2/vms/" + name, os.O_RDWR)
+if name == "record":
+    fcntl.lockf(file, fcntl.LOCK_SH, 1, 100)
+else:
+    fcntl.flock(file, fcntl.LOCK_EX)
+print("ready")
+for _ in range(1800):
+    time.sleep(0 if os.path.exists("go") else 0.1)
+os.pwrite(file, b"own", 0)
+os.fsync(file)
+print("written")
+END
+for name in record whole other; do setsid python3 -u guest.py $name >$name 2>&1 </dev/null & soon "grep ready $name"; done
+"#;
+
+const RESTORED_WITHOUT_N2: &str = r#"
+soon 'one status --json | grep -q node_down'; one snapshot restore dev@guests /vms --yes
+"#;
+
+const BACK_ON_N2: &str = r#"
+touch go; for name in record whole other; do soon "grep -e written -e Error $name"; done
+grep Input/output record; grep Input/output whole; grep written other
+grep old n1/vms/record; grep old n1/vms/whole
+"#;
+
 /// The refusal for the second directory comes before any change in the first.
 const TWO_DIRECTORIES: &str = r#"
 mkdir n1/a n1/b; for dir in a b; do one quota set "$PWD/n1/$dir"; echo old >n1/$dir/file; done
@@ -166,6 +198,17 @@ fn a_restores_holds_outlast_a_power_failure() {
 #[ignore = "needs root and /dev/fuse"]
 fn no_file_changes_beneath_a_program() {
     run(&two_nodes(), PROGRAMS);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restore_voids_absent_nodes_locks() {
+    let cluster = two_nodes();
+    run(&cluster, LOCKED_ON_N2);
+    cluster.verb("crash", &[2]);
+    run(&cluster, RESTORED_WITHOUT_N2);
+    cluster.start(&[2]);
+    run(&cluster, BACK_ON_N2);
 }
 
 #[test]
