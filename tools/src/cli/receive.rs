@@ -280,8 +280,8 @@ fn explain(error: ReceiveError) -> Failure {
             may_fit_in_place,
         } => {
             let remedy = if may_fit_in_place {
-                "Free some space, or use --in-place, which changes the copy while the stream \
-                     arrives"
+                "Delete snapshots there, add space, or use --in-place, which changes the copy \
+                 while the stream arrives"
             } else {
                 "Delete snapshots there, or add space; --in-place would not fit either"
             };
@@ -490,13 +490,6 @@ fn drain(stream: &mut Decoder<impl Read>, version: u32) -> Result<(), ReceiveErr
     Ok(())
 }
 
-/// A stream of many small files needs more space than its header tells.
-fn make_space_for_retry(site: Option<&Site>, error: &ReceiveError) {
-    if let ReceiveError::NoSpace { needed, .. } = error {
-        super::role::tend(site, RoleOrder::MakeSpace(*needed));
-    }
-}
-
 /// Takes a stream to its end, and returns the name of its snapshot.
 fn take(
     site: Option<&Site>,
@@ -529,29 +522,22 @@ fn take(
         prepare(site, target, subject, force)?;
     }
 
-    // Staged data for old files needs space twice.
-    let [new_bytes, changed_bytes] = beginning.header.bytes;
-    let needed = new_bytes.saturating_add(changed_bytes.saturating_mul(2));
-    if needed > 0 && !compares && !target.continues(subject) {
-        super::role::tend(site, RoleOrder::MakeSpace(needed));
-    }
-
     let checked = Instant::now();
-    let omissions = target
-        .take(stream, beginning)
-        .inspect_err(|error| make_space_for_retry(site, error))
-        .map_err(|error| match target.state.partial() {
-            Some(_) if error.is_of_stream() && !compares && subject.is_replica => {
-                Failure::new(format!("{error}; the next run continues it"))
-            }
-            Some(partial) if error.is_of_stream() && !compares => Failure::new(format!(
-                "{error}; send it again with --resume {}",
-                partial.position
-            )),
-            Some(partial) if partial.is_full => failure_of(&error, error.to_string())
-                .with_remedy("; free some space there, or let --force begin anew"),
-            _ => explain(error),
-        })?;
+    let omissions =
+        target
+            .take(stream, beginning)
+            .map_err(|error| match target.state.partial() {
+                Some(_) if error.is_of_stream() && !compares && subject.is_replica => {
+                    Failure::new(format!("{error}; the next run continues it"))
+                }
+                Some(partial) if error.is_of_stream() && !compares => Failure::new(format!(
+                    "{error}; send it again with --resume {}",
+                    partial.position
+                )),
+                Some(partial) if partial.is_full => failure_of(&error, error.to_string())
+                    .with_remedy("; free some space there, or let --force begin anew"),
+                _ => explain(error),
+            })?;
     warn_of(omissions);
     if compares {
         return Ok(name);
@@ -564,10 +550,7 @@ fn take(
     {
         prepare(site, target, subject, false)?;
     }
-    target
-        .commit()
-        .inspect_err(|error| make_space_for_retry(site, error))
-        .map_err(explain)?;
+    target.commit().map_err(explain)?;
     Ok(complete(site, target)?.unwrap_or(name))
 }
 

@@ -301,7 +301,8 @@ pub enum RoleOrder {
     Expect(u64),
     /// Let a replica expect no further stream.
     Retire,
-    /// Let the default schedule give way to a stream that needs this many bytes.
+    /// Do nothing.
+    // Window rc.4: its receiver asks for the deletion of snapshots before each stream.
     MakeSpace(u64),
 }
 

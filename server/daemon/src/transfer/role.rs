@@ -154,10 +154,7 @@ impl Opened {
                 return Ok(Answer::done(""));
             }
             RoleOrder::Retire => return self.retire().await.map(Answer::done),
-            RoleOrder::MakeSpace(bytes) => {
-                self.node.snapshots.make_space(name, *bytes).await?;
-                return Ok(Answer::done(""));
-            }
+            RoleOrder::MakeSpace(_) => return Ok(Answer::done("")),
             RoleOrder::Admit(applicant) => {
                 match judge(&all, applicant).map_err(Failure::new)? {
                     Terms::AsItIs if all.sites.role.is_none() => return Ok(Answer::done("")),

@@ -2,8 +2,8 @@
 //!
 //! Excludes: when a snapshot is due, and which ones stay (`reports::rules::schedule`).
 
+use crate::snapshots::SnapshotTopic;
 use crate::snapshots::scopes::{SortedPaths, sort_paths};
-use crate::snapshots::{SnapshotTopic, WHOLE_FS};
 use cluster::config::{Config, Origin, Snapshot, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecSet};
 use failure::{Context, Failure, Outcome, bail};
@@ -19,37 +19,11 @@ use tokio::time::sleep;
 /// The name of a scheduled snapshot has the time, so it is another one after this pause.
 const NEW_NAME_AFTER: Duration = Duration::from_secs(1);
 
-/// The bytes that must become free before some more fit into a file system.
-#[derive(Default)]
-struct Shortfall {
-    /// With the free space that a schedule wants to leave.
-    with_margin_bytes: u64,
-    without_margin_bytes: u64,
-}
-
-impl Shortfall {
-    /// The shortfall for `needed_bytes` more. It is zero while a part of the usage is unknown.
-    fn of(usage: sld::Usage, needed_bytes: u64) -> Shortfall {
-        if usage.is_partial {
-            return Shortfall::default();
-        }
-
-        let without_margin_bytes = needed_bytes.saturating_sub(usage.available() * BLOCK);
-        let mut space = SpaceUse::of(usage);
-        space.used_bytes = space.used_bytes.saturating_add(needed_bytes);
-        Shortfall {
-            with_margin_bytes: space.lack().saturating_add(without_margin_bytes),
-            without_margin_bytes,
-        }
-    }
-}
-
 /// Why the cluster deletes snapshots without a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeletionCause {
     Expiry,
     ScheduleLacksSpace,
-    DefaultScheduleLacksSpace,
 }
 
 impl DeletionCause {
@@ -59,9 +33,6 @@ impl DeletionCause {
             Self::Expiry => format!("{fs_name} has deleted its expired snapshots: {list}"),
             Self::ScheduleLacksSpace => {
                 format!("{fs_name} lacks space, so its schedule deletes snapshot {list}")
-            }
-            Self::DefaultScheduleLacksSpace => {
-                format!("{fs_name} lacks space, so its default schedule deletes {list}")
             }
         }
     }
@@ -144,9 +115,6 @@ impl SnapshotTopic {
         };
 
         self.delete_snapshots(id, self.thinned(&config, id)).await?;
-        // A replica's default schedule keeps some space free even if no stream needs any.
-        let needed_bytes = 0;
-        self.make_space(name, needed_bytes).await?;
 
         let has_new_period = self.is_snapshot_due(&config, id, paths);
         let mut returned = Vec::new();
@@ -155,7 +123,10 @@ impl SnapshotTopic {
             returned = self.returned_paths(id, name, &fs, paths, left_out).await?;
         }
         let is_due = has_new_period || !returned.is_empty();
-        let may_delete = periods.schedule.deletes_when_full;
+        // A default schedule that rc.4 has stored has the flag, although nobody has chosen it.
+        let is_default =
+            paths.is_empty() && config.snapshots_of(id).as_replica.has_default_schedule;
+        let may_delete = periods.schedule.deletes_when_full && !is_default;
 
         // A replica stops here. A snapshot could meet it in the middle of a stream, and its source
         // could fill it to get an administrator's snapshots deleted.
@@ -249,60 +220,6 @@ impl SnapshotTopic {
             );
         };
         Ok(chosen)
-    }
-
-    /// Deletes the oldest snapshots of a replica's default schedule, if that makes space for
-    /// `needed_bytes`. It aims at 5 % of free space beyond them.
-    ///
-    /// # Errors
-    /// If the cluster cannot count or free the space.
-    pub async fn make_space(&self, name: &str, needed_bytes: u64) -> Outcome<()> {
-        let (id, fs) = self.mounts.filesystem_until_revert(name).await?;
-        let config = self.base.config();
-        let all = config.snapshots_of(id);
-        let mut candidates =
-            Vec::from_iter(schedule::own(all, WHOLE_FS).map(|snapshot| snapshot.number));
-        candidates.retain(|number| !config.retention_of(id).holds(*number));
-        if !all.as_replica.has_default_schedule || candidates.is_empty() {
-            return Ok(());
-        }
-
-        let shortfall = Shortfall::of(usage_of(&fs).await?, needed_bytes);
-        if shortfall.with_margin_bytes == 0 || config.awaits_space_for(id) {
-            return Ok(());
-        }
-
-        // An earlier deletion may free enough.
-        let quiet = &mut |_: &str, _, _| {};
-        self.free_deleted(name, quiet).await?;
-        let held = fs.held(quiet).await.context(space_is_unknown)?;
-        let usage = usage_of(&fs).await?;
-
-        let shortfall = Shortfall::of(usage, needed_bytes);
-        let oldest_that_free = |bytes: u64| {
-            schedule::sacrifice(&candidates, |numbers| {
-                held.freed_by(numbers, all) * BLOCK >= bytes
-            })
-        };
-        let chosen = oldest_that_free(shortfall.with_margin_bytes)
-            .or_else(|| oldest_that_free(shortfall.without_margin_bytes));
-
-        // A failure makes the schedule pause, instead of counting again at once.
-        let is_for_margin = needed_bytes == 0;
-        let has_no_choice = chosen.as_ref().is_none_or(|chosen| chosen.is_empty());
-        if is_for_margin && SpaceUse::of(usage).is_short() && has_no_choice {
-            bail!("less than 5 % of the space is free, and its snapshots hold too little");
-        }
-
-        // The count can take long, and an administrator may have set a schedule meanwhile.
-        let config = self.base.config();
-        let is_default = config.snapshots_of(id).as_replica.has_default_schedule;
-        if is_default && let Some(chosen) = chosen {
-            let cause = DeletionCause::DefaultScheduleLacksSpace;
-            self.delete_with_event(id, name, chosen, cause).await?;
-            self.free_deleted(name, quiet).await?;
-        }
-        Ok(())
     }
 
     /// Fails if a node that is down has free space for the file system. No snapshot must be deleted

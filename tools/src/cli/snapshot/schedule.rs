@@ -287,6 +287,8 @@ fn describe(list: &SnapshotList, paths: &[String]) -> Option<String> {
         .into_iter()
         .filter(|(_, kept)| *kept > 0)
         .map(|(period, kept)| format!("--{period} {kept}"));
+    // A default schedule that rc.4 has stored has the flag, which no longer applies to it.
+    let deletes_when_full = deletes_when_full && !list.is_default_schedule;
     let others = [
         list.at.as_ref().map(|at| format!("--at '{at}'")),
         deletes_when_full.then(|| "--delete-when-full".into()),

@@ -13,13 +13,14 @@ use reports::events::Kind;
 use reports::rules::schedule::{self, Periods};
 use reports::snapshots::NextRun;
 
-/// The schedule of a replica whose administrator has chosen none.
+/// The schedule of a replica whose administrator has chosen none. It deletes nothing for space,
+/// because ransomware at the source fills the replica just when its history is needed.
 const DEFAULT_SCHEDULE: Schedule = Schedule {
     hourly: 6,
     daily: 7,
     weekly: 0,
     monthly: 0,
-    deletes_when_full: true,
+    deletes_when_full: false,
 };
 
 /// Whether the schedule takes over a received snapshot, because its period has none yet.

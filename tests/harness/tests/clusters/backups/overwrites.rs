@@ -130,7 +130,9 @@ runs() { for _ in 1 2 3; do pulsar replicate run dev; done; }
 head -c 36M /dev/urandom >n1/first; pulsar replicate add dev "$there" $ssh; pulsar replicate run dev
 rm n1/first; runs; ls copy/.snapshots/2*Z/first; pulsar snapshot create copy@mine
 pulsar snapshot list copy >said; grep '^default schedule' said; grep -E '^replica.*(next run|by schedule)' said
-head -c 36M /dev/urandom >n1/second; runs; test -d copy/.snapshots/mine
+head -c 36M /dev/urandom >n1/second; refused 'No space.*Delete snapshots there' pulsar replicate run dev
+kept=$(ls -d copy/.snapshots/2*Z/first); pulsar snapshot delete copy "$(basename "${kept%/first}")"
+runs; cmp n1/second copy/second; test -d copy/.snapshots/mine
 pulsar snapshot schedule copy --monthly 2 --yes; pulsar snapshot schedule copy | grep -x 'schedule: --monthly 2'
 runs; pulsar snapshot list copy | grep 'at the next run'
 
