@@ -599,7 +599,8 @@ problem_codes! {
             writes accepted?\" with no.",
         remedy: "Remove files, raise its limit, or add disks. If it has snapshots, they keep the \
             removed files, so you may have to delete some of them too. `pulsar snapshot list` \
-            shows how much each one would free.",
+            shows how much each one would free. Removed volumes keep their space too, until \
+            `pulsar volume purge` deletes them.",
     }
     NoSpace = "no_room" {
         topic: ProblemTopic::Space,

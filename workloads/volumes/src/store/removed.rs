@@ -6,8 +6,9 @@
 //! Invariants:
 //! - One rename removes it, and one rename brings it back or moves it into the trash. So no volume
 //!   comes back after its files have begun to go.
-//! - Unless space is short, it stays until the cluster has run for its whole time of retention. So
-//!   no wrong clock deletes it early.
+//! - It stays until the cluster has run for its whole time of retention, so no wrong clock deletes
+//!   it early. Only the volume of a deleted claim gives way when space is short. Kubernetes knows
+//!   that no pod needs it, whereas a Docker engine knows only the containers of its own node.
 
 use super::trash::TrashLock;
 use super::{DATA, SPEC, Spec};
@@ -23,7 +24,7 @@ const PREFIX: &str = ".removed-";
 /// The shared setting with the seconds for which a removed volume stays.
 const RETENTION_KEY: &str = "option.retention_s";
 const RETENTION_DEFAULT: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Removed volumes give way while less of their file system is free.
+/// The volumes of deleted claims give way while less of their file system is free.
 const FREE_PERCENT_MIN: u64 = 20;
 /// The time between two readings of the free space. A node repeats a reading for a second.
 const SETTLE_PAUSE: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });
@@ -226,8 +227,8 @@ impl Volumes {
         }
     }
 
-    /// Purges the removed volumes whose time has ended, and the oldest ones while space is short.
-    /// Returns whether a volume may be left.
+    /// Purges the removed volumes whose time has ended, and those of the oldest claims while space
+    /// is short. Returns whether a volume may be left.
     pub(crate) fn expire(&self, fs: &str) -> Result<bool> {
         let all = self.removed_with_ages(fs)?;
         if all.is_empty() {
@@ -256,7 +257,7 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Deletes as few removed volumes as the lack of space requires. All nodes see that lack, so
+    /// Deletes as few volumes of claims as the lack of space requires. All nodes see that lack, so
     /// one keeps the lock until the others can see its result.
     fn give_way(&self, fs: &str) -> Result<()> {
         let top = self.top(fs)?;
@@ -271,6 +272,9 @@ impl Volumes {
         for removed in self.removed(fs)? {
             if lacking_bytes == 0 {
                 break;
+            }
+            if self.spec_of_removed(&removed)?.kubernetes.is_none() {
+                continue;
             }
 
             // Without a quota, only the next look can tell how much this one has freed.

@@ -618,10 +618,22 @@ fn a_lost_change_of_group_is_repeated() {
     assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o660);
 }
 
-/// Creates a volume that was removed some hours ago.
+/// Like `filled`, for a claim of Kubernetes.
+fn claimed(volumes: &Volumes, text: &str) -> PathBuf {
+    let data = filled(volumes, text);
+    let spec = Spec {
+        kubernetes: Some(serde_json::json!({})),
+        ..sized()
+    };
+    let file = fs::File::create(data.with_file_name(SPEC)).unwrap();
+    spec.write(&file).unwrap();
+    data
+}
+
+/// Creates the volume of a claim that was deleted some hours ago.
 fn removed_before(fake: &Fake, text: &str, hours: u64) {
     let volumes = &*fake.node("n1");
-    let data = filled(volumes, text);
+    let data = claimed(volumes, text);
     let home = data.parent().unwrap();
     let time = crate::clock::unix_seconds() - hours * 3600;
     let entry = format!(".removed-{time}-{}-{text}", new_id().unwrap());
@@ -693,10 +705,26 @@ fn removed_volumes_go_oldest_first() {
 }
 
 #[test]
-fn an_outage_costs_no_removed_volume() {
+fn dockers_volumes_outlast_a_full_pool() {
     let fake = Fake::new();
     let volumes = fake.node("n1");
     filled(&volumes, "db");
+    volumes.retire(&name("db")).unwrap();
+    claimed(&volumes, "job");
+    volumes.retire(&name("job")).unwrap();
+    fake.state().used_bytes = 1;
+    fake.state().space.size_bytes = 100;
+
+    volumes.expire(FS_NAME).unwrap();
+    let left = volumes.removed(FS_NAME).unwrap().into_iter();
+    assert_eq!(Vec::from_iter(left.map(|left| left.name)), [name("db")]);
+}
+
+#[test]
+fn an_outage_costs_no_removed_volume() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    claimed(&volumes, "db");
     volumes.retire(&name("db")).unwrap();
     fake.state().space.size_bytes = 100;
 
