@@ -209,8 +209,10 @@ impl Mounts {
 
         // These can wait for long, and must not delay the other servers.
         self.server(&border.fs).await?;
-        if border.protocol == Protocol::Nfs {
-            self.node.mounts.server_has_ended(&service).await;
+        match border.protocol {
+            Protocol::Nfs if grace.is_zero() => self.node.mounts.server_locks(&service).await,
+            Protocol::Nfs => self.node.mounts.server_has_ended(&service).await,
+            Protocol::Smb => {}
         }
 
         let parent = self.borders.lock().await;
@@ -285,6 +287,18 @@ impl Mounts {
             block_in_place(|| remove(&server.dir))?;
         }
         Ok(())
+    }
+
+    /// Lets this node pass on the locks that it has had since its NFS servers ended, before it
+    /// stops. The tasks of `follow_file_server` might come too late.
+    pub(super) async fn leave_borders(&self) {
+        let servers = FileServer::all_in(&self.borders.lock().await);
+        for server in servers.unwrap_or_default() {
+            if server.is_nfs() && server.has_ended() {
+                self.node.mounts.server_has_ended(&server.service).await;
+            }
+        }
+        self.remove_unused_borders().await;
     }
 
     /// Removes the mounts whose servers have ended.

@@ -202,21 +202,26 @@ pub(crate) enum Question {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RivalNews {
-    /// It takes a lock in this epoch, so it still has all its other ones.
+    /// No client's lock has had a rival up to this moment, in this epoch.
     Locks(cluster::Epoch),
     /// It has run a moment ago, in this epoch.
     Runs(cluster::Epoch),
     /// It has ended.
     Ended,
+    /// A node whose record of it has no gap is sending that to all others.
+    Remembered,
     /// Other mounts have got these locks, perhaps after its end.
     Granted(Vec<Grant>),
     /// Its successor has taken this lock during the grace period.
     Reclaims(Grant),
 }
 
-/// Whether the lock of a [`RivalNews::Reclaims`] may have had a rival.
+/// A node's answer to any [`RivalNews`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RivalReply {
+    /// Whether its record reaches back to a time at which the server ran.
+    pub remembers: bool,
+    /// Whether the lock of a [`RivalNews::Reclaims`] may have had a rival.
     pub has_rival: bool,
 }
 

@@ -10,6 +10,8 @@
 //! - A node that misses a message remembers more, never less.
 //! - While the server may have ended, a node sends its locks to the others. So the next server
 //!   needs no answer from a node that has left.
+//! - If no member remembers the previous server, as after a cold start, each lock counts as having
+//!   had a rival.
 //!
 //! Excludes: the grace period itself (`daemon`), and the refusal (`fuse`).
 
@@ -38,6 +40,8 @@ struct Record {
     newer: GrantSet,
     /// The last epoch in which the server has run. `None` if it may have ended in that one.
     runs_in: Option<Epoch>,
+    /// Whether the record reaches back to a time at which the server ran.
+    remembers: bool,
     unsent: Vec<Grant>,
     heard: Instant,
 }
@@ -58,6 +62,7 @@ impl Rivals {
             older: GrantSet::default(),
             newer: self.since_start.clone(),
             runs_in: Some(Epoch(0)),
+            remembers: false,
             unsent: Vec::new(),
             heard: now,
         });
@@ -83,9 +88,10 @@ impl Rivals {
         }
     }
 
-    /// Takes news of a server. Returns whether the lock in question may have had a rival.
-    fn hear(&mut self, service: &str, news: RivalNews, epoch: Epoch, now: Instant) -> bool {
+    /// Takes news of a server.
+    fn hear(&mut self, service: &str, news: RivalNews, epoch: Epoch, now: Instant) -> RivalReply {
         let record = self.record(service, now);
+        let mut has_rival = false;
         match news {
             // A node that was cut off does not know that its locks are gone.
             RivalNews::Locks(then) | RivalNews::Runs(then) if then < epoch => {}
@@ -93,27 +99,32 @@ impl Rivals {
                 record.older = GrantSet::default();
                 record.newer = GrantSet::default();
                 record.runs_in = Some(then);
+                record.remembers = true;
                 record.unsent.clear();
             }
             RivalNews::Runs(then) => {
                 record.older = std::mem::take(&mut record.newer);
                 record.runs_in = Some(then);
+                record.remembers = true;
             }
             RivalNews::Ended => {
-                if record.runs_in.take().is_some() {
-                    record.unsent = [record.older.list(), record.newer.list()].concat();
-                }
+                record.runs_in = None;
+                record.unsent = [record.older.list(), record.newer.list()].concat();
             }
+            RivalNews::Remembered => record.remembers = true,
             RivalNews::Granted(grants) => {
                 for grant in grants {
                     record.newer.add(grant);
                 }
             }
             RivalNews::Reclaims(lock) => {
-                return record.older.may_conflict(lock) || record.newer.may_conflict(lock);
+                has_rival = record.older.may_conflict(lock) || record.newer.may_conflict(lock);
             }
         }
-        false
+        RivalReply {
+            remembers: record.remembers,
+            has_rival,
+        }
     }
 
     fn has_unsent(&self) -> bool {
@@ -148,19 +159,18 @@ impl MountTopic {
     }
 
     pub(crate) fn answer_about_rivals(&self, service: &str, news: RivalNews) -> RivalReply {
-        let has_rival =
-            self.change_rivals(|rivals, epoch, now| rivals.hear(service, news, epoch, now));
-        RivalReply { has_rival }
+        self.change_rivals(|rivals, epoch, now| rivals.hear(service, news, epoch, now))
     }
 
-    async fn tell_of_server(&self, service: &str, news: RivalNews) {
-        self.base
-            .ask_all::<RivalReply>((service.into(), news))
-            .await;
+    /// Returns whether any node remembers the server.
+    async fn tell_of_server(&self, service: &str, news: RivalNews) -> bool {
+        let replies = self.base.ask_all::<RivalReply>((service.into(), news));
+        let mut replies = replies.await.into_iter().filter_map(|(_, reply)| reply);
+        replies.any(|reply| reply.remembers)
     }
 
-    /// Tells all nodes that a server takes a lock outside its grace period. The server must wait
-    /// for this, so that it cannot end meanwhile.
+    /// Tells all nodes that a server takes a lock outside its grace period, or starts without one.
+    /// The server must wait for this, so that it cannot end meanwhile.
     pub async fn server_locks(&self, service: &str) {
         let news = RivalNews::Locks(self.base.locks.epoch());
         self.tell_of_server(service, news).await;
@@ -173,9 +183,12 @@ impl MountTopic {
         self.tell_of_server(service, news).await;
     }
 
-    /// Tells all nodes that a server has ended.
+    /// Tells all nodes that a server has ended. They exchange their records, so the memory of the
+    /// server outlasts restarts of one node after another.
     pub async fn server_has_ended(&self, service: &str) {
-        self.tell_of_server(service, RivalNews::Ended).await;
+        if self.tell_of_server(service, RivalNews::Ended).await {
+            self.tell_of_server(service, RivalNews::Remembered).await;
+        }
     }
 
     /// Whether a lock may have had a rival. The server must hold it, so that none can follow the
@@ -183,6 +196,7 @@ impl MountTopic {
     pub async fn has_rival(&self, service: &str, lock: Grant) -> bool {
         let asking = async {
             let mut answered: Vec<NodeId> = Vec::new();
+            let mut is_remembered = false;
             for round in 0.. {
                 let mut missing = Vec::from_iter(self.base.config().up());
                 missing.retain(|node| !answered.contains(node));
@@ -198,10 +212,11 @@ impl MountTopic {
                     if reply.has_rival {
                         return true;
                     }
+                    is_remembered |= reply.remembers;
                     answered.push(node);
                 }
             }
-            false
+            !is_remembered
         };
         let answer = tokio::time::timeout(ASKING_TIME_MAX, asking).await;
         answer.unwrap_or(true)
@@ -242,7 +257,7 @@ mod tests {
     }
 
     fn hear(rivals: &mut Rivals, news: RivalNews) -> bool {
-        rivals.hear("nfs", news, NOW, Instant::default())
+        rivals.hear("nfs", news, NOW, Instant::default()).has_rival
     }
 
     fn note(rivals: &mut Rivals, file: u64, server: Option<&str>) {

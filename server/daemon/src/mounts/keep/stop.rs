@@ -32,7 +32,7 @@ impl Unsaved {
 impl Mounts {
     /// Stops serving all mounts. Their calls return errors, and their connections stay.
     pub async fn stop(&self) {
-        let _ = tokio::time::timeout(ENDING, self.remove_unused_borders()).await;
+        let _ = tokio::time::timeout(ENDING, self.leave_borders()).await;
         for hold in self.holds().await.values_mut() {
             let is_held = hold
                 .fd_keeper

@@ -268,6 +268,11 @@ fn each_protocol_gets_its_own_view() {
         let parent = smb.dir.parent().expect("a parent");
         fs::read_dir(parent).map_or(true, |mut entries| entries.next().is_none())
     });
+
+    // No node remembers who has had a lock before the cold start.
+    let nfs = Server::start(&cluster, 1, "nfs", &shares, GRACE_S);
+    let reclaimed = lock(&open(nfs.dir.join("1/file")), LockMode::Read, 0, 0);
+    assert_eq!(errno(reclaimed), Some(EAGAIN));
 }
 
 #[test]
@@ -310,6 +315,10 @@ fn the_border_outlives_its_daemon() {
     soon("its locks end", || {
         lock(&open(mount.join("b/file")), LockMode::Read, 0, 0).is_ok()
     });
+
+    server = Server::start(&cluster, 1, "nfs", &shares, 0);
+    order(&cluster, 1, json!({ "close": { "service": "nfs" } })).expect("a close");
+    assert!(!server.dir.exists());
 
     server = Server::start(&cluster, 1, "nfs", &shares, 0);
     sh(
