@@ -119,6 +119,8 @@ struct Program {
     /// Makes the looks for escaped processes frequent again.
     hurry: Notify,
     has_passed_check: AtomicBool,
+    /// The reloads share a control group, so the end of one would kill another.
+    reloading: tokio::sync::Mutex<()>,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
     /// The socket to the program's shim.
@@ -159,6 +161,7 @@ pub(super) async fn run(
         tracker: Mutex::default(),
         hurry: Notify::new(),
         has_passed_check: AtomicBool::new(false),
+        reloading: tokio::sync::Mutex::default(),
         journal: Mutex::default(),
         shim: Mutex::default(),
         member,
@@ -831,6 +834,7 @@ impl Program {
     }
 
     async fn reload(self: Arc<Self>, edition: Edition, line: Option<String>, limit: Duration) {
+        let _one = self.reloading.lock().await;
         self.note(format!("reloading {}", self.member.name)).await;
         let result = match (line, self.unit()) {
             (Some(line), _) => {
