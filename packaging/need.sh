@@ -11,6 +11,13 @@ need() {
     install_absent "$@"
 }
 
+# need_server FILE:PACKAGE UNIT…: like `need`, and stops the units that a new package has started. The tests run their own servers.
+need_server() {
+    [ ! -e "${1%:*}" ] || return 0
+    need "$1"
+    [ ! -d /run/systemd/system ] || as_root systemctl disable --quiet --now "${@:2}"
+}
+
 install_absent() {
     local one packages=()
     for one; do

@@ -4,6 +4,7 @@
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
 #   ceph-fuse    DIR/bin/ceph-fuse of Debian 13, with its libraries. That of Debian 12 has libfuse 2, which is slower
+#   ganesha      DIR/ganesha, with NFS-Ganesha of Debian 13 and its libraries. `sbin` has a script that runs it
 #   redis-tests  DIR/redis-tests, the test suite of Redis 7.0
 #   kv-clients   DIR/kv-clients, the libraries of docs/reference/semantics.md, from PyPI and npm
 #   engines      DIR/engines/bin, with containerd, Docker and BusyBox from Debian, and Kubernetes, Redis and grpcurl from conda-forge. It needs micromamba
@@ -12,7 +13,7 @@
 #   systemd      DIR/debian-trixie and DIR/debian-forky, the programs for booted machines with Debian 13 and with its testing suite
 #   arm64        DIR/arm64, with BusyBox, SQLite and a kernel for that processor. Its pages have 16 KiB, as on a Raspberry Pi 5
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|ceph-fuse|redis-tests|kv-clients|engines|kernels|nfs|systemd|arm64 DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|ceph-fuse|ganesha|redis-tests|kv-clients|engines|kernels|nfs|systemd|arm64 DIR" >&2; exit 2; }
 mkdir -p "$2"
 # A result appears by a rename, so an interruption leaves no half of it.
 dir=$(realpath "$2")
@@ -52,6 +53,17 @@ with_libraries() {
 case $1 in
     criu) with_libraries forky /usr/sbin/criu . ;;
     ceph-fuse) with_libraries trixie /usr/bin/ceph-fuse ceph ;;
+    ganesha)
+        from deb trixie install --no-install-recommends nfs-ganesha-vfs
+        mkdir -p "$work/ganesha/sbin"
+        find "$work/archives" -name '*.deb' -exec dpkg-deb -x {} "$work/ganesha" \;
+        libraries=usr/lib/$(uname -m)-linux-gnu
+        loader=$(cd "$work/ganesha" && find "$libraries" -name 'ld-linux*.so.?' | head -n 1)
+        printf '#!/bin/sh\ncd %q\nexec %q --library-path %q usr/bin/ganesha.nfsd "$@"\n' "$dir/ganesha" "$loader" \
+            "$dir/ganesha/$libraries:$dir/ganesha/$libraries/ganesha:$dir/ganesha/usr/lib/ganesha" >"$work/ganesha/sbin/ganesha.nfsd"
+        chmod +x "$work/ganesha/sbin/ganesha.nfsd"
+        rm -rf "$dir/ganesha"
+        mv -T "$work/ganesha" "$dir/ganesha" ;;
     redis-tests)
         from deb-src bookworm source redis
         dpkg-source --no-check -x "$work"/redis_*.dsc "$work/redis" >/dev/null

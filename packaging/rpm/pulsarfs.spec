@@ -9,7 +9,7 @@ Requires: util-linux
 Requires(pre): grep, sed
 Requires(post): coreutils, grep
 Requires(postun): coreutils
-Suggests: criu, curl, iproute, iptables, logrotate
+Suggests: criu, curl, iproute, iptables, logrotate, nfs-ganesha, nfs-ganesha-vfs, samba
 
 %description
 %{pulsar_description}

@@ -67,3 +67,12 @@ pub enum BorderOrder {
         service: String,
     },
 }
+
+impl std::fmt::Display for Protocol {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Protocol::Nfs => "nfs",
+            Protocol::Smb => "smb",
+        })
+    }
+}

@@ -40,7 +40,7 @@ pub use clocks::ClockOffsets;
 pub use drops::PendingDrop;
 pub use facts::Facts;
 pub use hardware::{Hardware, SystemDisk};
-pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
+pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus, ShareStatus};
 pub use snapshots::{ReplicaLag, ScopeSummary, SnapshotSummary};
 
 use crate::drives::{Drive, SsdStatus};

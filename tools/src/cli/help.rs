@@ -9,7 +9,7 @@ use clap::{Command, CommandFactory};
 use std::fmt::Write;
 
 /// Each visible command is in one group.
-pub(super) const GROUPS: [(&str, &[&str]); 12] = [
+pub(super) const GROUPS: [(&str, &[&str]); 13] = [
     ("Try it", &["dev"]),
     (
         "Set up",
@@ -38,6 +38,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ),
     ("Take snapshots", &["snapshot"]),
     ("Limit space", &["quota", "du"]),
+    ("Serve other machines", &["share"]),
     ("Serve containers", &["kubernetes", "docker", "volume"]),
     ("Copy to another site", &["replicate", "send", "receive"]),
     ("Run services", &["allow", "ha", "kv", "troupe", "apply"]),
@@ -377,6 +378,17 @@ const EXAMPLES: &[(&str, &str)] = &[
         "receive /srv/copy --state",
         "show what it has, and how to continue",
     ),
+    (
+        "share add /mnt/www --nfs 10.0.0.0/24 --ip 10.0.0.102",
+        "share a directory over NFS",
+    ),
+    (
+        "share add /mnt/office --smb --ip 10.0.0.103",
+        "share one with Windows and macOS",
+    ),
+    ("share passwd anna", "let a user log in over SMB"),
+    ("share list", "addresses, clients and states"),
+    ("share remove www", "end a share, and keep its files"),
     ("allow --add www-data", "also run services as this user"),
     (
         "allow --add root",

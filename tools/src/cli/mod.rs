@@ -45,6 +45,7 @@ mod restore;
 mod role;
 mod salvage;
 mod send;
+mod share;
 mod shutdown;
 mod snapshot;
 mod snapshot_names;
@@ -317,6 +318,9 @@ enum Command {
     /// Give Docker on all nodes volumes that they share
     #[command(subcommand)]
     Docker(volume::DockerCommand),
+    /// Share directories over NFS or SMB with machines that are no nodes, with failover
+    #[command(subcommand)]
+    Share(share::ShareCommand),
     /// Show or set the users that this node may run services as
     Allow(allow::AllowArgs),
     /// Run programs, systemd units and IP addresses with failover to another node
@@ -642,6 +646,11 @@ pub fn main_by_name() -> ExitCode {
     if let Some(code) = services::shell::main_of(&args) {
         return code;
     }
+    if let [_, role, rest @ ..] = &args[..]
+        && role == services::shell::SHARE_HELPER
+    {
+        return exit_of(services::shell::SHARE_HELPER, share::run_helper(rest));
+    }
 
     match args.first().and_then(|program| program.to_str()) {
         Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
@@ -774,6 +783,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Volume(command) => volume::run(place, command),
         Command::Kubernetes(command) => kubernetes::run(place, command),
         Command::Docker(command) => volume::docker(place, &command),
+        Command::Share(command) => share::run(place, command),
         Command::Allow(args) => allow::run(place, &args),
         Command::Ha(command) => ha::run(place, command),
         Command::Kv(command) => kv::run(place, command),

@@ -2,7 +2,7 @@
 //! with the options of its `add` as the keys.
 
 use crate::name::Name;
-use crate::spec::{self, Fence, Kind, SERVICES_MAX, Spec, StoreSpec, TroupeSpec};
+use crate::spec::{self, Fence, Kind, SERVICES_MAX, Share, Spec, StoreSpec, TroupeSpec};
 use reports::size::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::str::FromStr;
 use std::time::Duration;
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeTable, DeValue, ValueDeserializer};
 
 /// The size limit of the file.
 pub const BYTES_MAX: usize = 256 << 10;
@@ -21,7 +21,7 @@ const SECTIONS: [(Kind, &str, &str); 3] = [
         "service",
         "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, \
          check_every, check_timeout, check_misses, before_start, stop, reload, apart, keep, hold, \
-         unfenced",
+         unfenced, shares",
     ),
     (
         Kind::Store,
@@ -297,6 +297,7 @@ fn set(
         ("hold" | "unfenced", _) => {
             return Err(format!("{key} takes true or false, without quotes"));
         }
+        ("shares", _) => spec.shares = shares(value)?,
         ("listen", _) => spec.listen = Some(spec::listen(&one()?)?),
         ("password_file" | "password_hash", _) if spec.password.is_some() => {
             return Err("it can have only one password".into());
@@ -366,6 +367,14 @@ fn words<T: FromStr<Err: ToString>>(key: &str, value: &DeValue<'_>) -> Result<Ve
         .collect()
 }
 
+fn shares(value: &DeValue<'_>) -> Result<Vec<Share>, String> {
+    let value = ValueDeserializer::from(Spanned::new(0..0, value.clone()));
+    Vec::deserialize(value).map_err(|error| {
+        let why = error.message();
+        format!("shares takes the list of 'pulsar apply --print': {why}")
+    })
+}
+
 /// Quotes a text. All control characters are escaped, because the file may go to a terminal.
 fn quote(text: &str) -> String {
     let escape = |c: char| match c {
@@ -408,6 +417,24 @@ fn write_env(spec: &Spec) -> Option<String> {
     (!pairs.is_empty()).then(|| format!("{{ {} }}", pairs.join(", ")))
 }
 
+/// The list has one line, like all values, because `amend` replaces lines.
+fn write_shares(shares: &[Share]) -> Option<String> {
+    let write = |share: &Share| {
+        let mut pairs = vec![
+            format!("name = {}", quote(share.name.as_str())),
+            format!("number = {}", share.number),
+            format!("directory = {}", quote(&String::from(share.directory))),
+            format!("protocol = {}", quote(&share.protocol.to_string())),
+        ];
+        pairs.extend(write_list(&share.clients).map(|list| format!("clients = {list}")));
+        pairs.extend(share.read_only.then(|| "read_only = true".into()));
+        pairs.extend(share.allow_root.then(|| "allow_root = true".into()));
+        format!("{{ {} }}", pairs.join(", "))
+    };
+    let all = Vec::from_iter(shares.iter().map(write));
+    (!all.is_empty()).then(|| format!("[{}]", all.join(", ")))
+}
+
 /// The settings that describe a program and its place.
 fn program_settings(spec: &Spec) -> Vec<Setting> {
     let care = &spec.care;
@@ -422,6 +449,7 @@ fn program_settings(spec: &Spec) -> Vec<Setting> {
         ("command", write_list(&spec.command)),
         ("unit", spec.unit.as_deref().map(quote)),
         ("ip", write_list(&spec.ip)),
+        ("shares", write_shares(&spec.shares)),
         ("dir", dir),
         ("check", spec.check.as_deref().map(quote)),
         ("check_every", care.check_every.map(write_time)),

@@ -3,9 +3,9 @@
 use crate::catalog::Service;
 use crate::catalog::listen_address::ListenAddress;
 use crate::messages::shim::Pipe;
-use crate::messages::{Directive, Edition, Mount, Report};
+use crate::messages::{Directive, Edition, Mount, Orders, Report};
 use crate::name::Name;
-use crate::spec::{Address, Fence, ROOT, Spec};
+use crate::spec::{Address, Fence, Protocol, ROOT, Share, Spec};
 use cluster::{BoxFuture, NodeId};
 use core::net::IpAddr;
 use kv::script::{Input, Interpreter, Output};
@@ -193,6 +193,31 @@ pub struct Findings {
     pub check: Option<Result<(), String>>,
 }
 
+/// The server of a service with shares.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileServer {
+    /// The name of the service.
+    pub name: Name,
+    /// The protocol of all its shares.
+    pub protocol: Protocol,
+    /// The address at which it listens.
+    pub ip: IpAddr,
+    /// Its shares.
+    pub shares: Vec<Share>,
+}
+
+impl FileServer {
+    /// `None` for a description without shares.
+    pub(crate) fn of(name: &Name, spec: &Spec) -> Option<FileServer> {
+        Some(FileServer {
+            name: name.clone(),
+            protocol: spec.protocol()?,
+            ip: spec.ip.first()?.ip,
+            shares: spec.shares.clone(),
+        })
+    }
+}
+
 /// A connection to a supervisor. When it closes, the supervisor assumes that the daemon has ended.
 pub struct Link {
     /// The times in these directives are on the cluster's clock.
@@ -317,6 +342,14 @@ pub trait Machine: Send + Sync {
     /// Ethernet address.
     fn probe(&self, _addresses: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
         Box::pin(std::future::ready(Vec::new()))
+    }
+
+    /// Gives each service with shares the commands that run its server on this machine.
+    fn add_servers(&self, _orders: &mut Orders) {}
+
+    /// Asks a server on this machine for its shares. Says why it does not serve some of them.
+    fn probe_shares(&self, _server: FileServer) -> BoxFuture<'_, BTreeMap<Name, String>> {
+        Box::pin(std::future::ready(BTreeMap::new()))
     }
 
     /// Listens at these addresses, and at no others. Returns the error of each. A later call tries

@@ -97,6 +97,7 @@ impl World {
         ]
         .into_iter()
         .flatten()
+        .chain(self.unserved_shares(whole))
         .collect()
     }
 
@@ -104,6 +105,7 @@ impl World {
     pub(crate) fn summary(&self, whole: &Service) -> ServiceStatus {
         let mut summary = ServiceStatus {
             problems: self.problems_of(whole),
+            shares: self.shares_of(whole),
             ..self.status_of(whole)
         };
         match whole.kind() {

@@ -1,14 +1,18 @@
 //! One service as the administrator describes it, and the checks that need nothing else.
 
+mod accounts;
 mod care;
 pub(crate) mod fence;
 mod listeners;
+mod shares;
 mod stores;
 pub(crate) mod troupes;
 
+pub use accounts::{Account, Accounts, UserName};
 pub use care::Care;
 pub use listeners::{listen, password};
 pub use reports::status::ServiceKind as Kind;
+pub use shares::{Network, Protocol, Share, ShareRoot, share_name};
 pub use stores::StoreSpec;
 pub use troupes::TroupeSpec;
 
@@ -186,6 +190,9 @@ pub struct Spec {
     /// Whether its processes must stay in their control group.
     #[serde(skip_serializing_if = "Fence::is_unchecked")]
     pub fence: Fence,
+    /// Makes it a file server, whose command Pulsar chooses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<Share>,
     /// Makes it a store, which has no program.
     pub store: Option<StoreSpec>,
     /// Makes it a troupe.
@@ -259,6 +266,7 @@ impl Spec {
             .map(|store| &store.unknown)
             .chain(self.troupe.iter().map(|troupe| &troupe.unknown));
         inner
+            .chain(self.shares.iter().map(|share| &share.unknown))
             .chain([&self.unknown])
             .flat_map(Unknown::set_keys)
             .next()
@@ -299,7 +307,7 @@ impl Spec {
 
     /// Whether the service has more than addresses.
     pub fn has_program(&self) -> bool {
-        !self.command.is_empty() || self.unit.is_some()
+        !self.command.is_empty() || self.unit.is_some() || !self.shares.is_empty()
     }
 
     /// The user whom a node must allow.
@@ -341,10 +349,14 @@ impl Spec {
         };
         let follows_program = (&self.command, &self.unit) != (&other.command, &other.unit)
             && ![self.fence, other.fence].contains(&Fence::Waived);
+        let needs_its_address = |spec: &Spec| spec.is_kept() || !spec.shares.is_empty();
+        let is_bound = needs_its_address(self) || needs_its_address(other);
+        let is_other_server = !self.has_same_server(other);
         let keys = [
             ("command", true, self.command == other.command),
             ("unit", true, self.unit == other.unit),
-            ("ip", self.is_kept() || other.is_kept(), self.ip == other.ip),
+            ("ip", is_bound, self.ip == other.ip),
+            ("shares", is_other_server, self.shares == other.shares),
             ("dir", true, self.dirs().eq(other.dirs())),
             ("with", true, self.with == other.with),
             ("user", true, self.user() == other.user()),
@@ -430,6 +442,7 @@ impl Spec {
             ));
         }
 
+        self.complete_shares()?;
         if self.store.is_none() && (self.troupe.is_none() || !self.command.is_empty()) {
             self.check_program()?;
         }

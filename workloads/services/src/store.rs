@@ -25,6 +25,8 @@ use std::time::Duration;
 pub const FS_NAME: &str = "pulsar.services";
 /// The name of the one with the journals. It spreads over all disks, so it survives fewer losses.
 pub(crate) const JOURNALS_NAME: &str = "pulsar.journals";
+/// The name of the one in which the NFS servers record their clients.
+pub(crate) const SHARES_NAME: &str = "pulsar.shares";
 /// The pause between two looks at a file system that is out of reach.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// No value comes near this size.
@@ -79,6 +81,11 @@ impl FileContents {
 }
 
 /// Whether a file system belongs to this layer.
+pub fn is_internal(name: &str) -> bool {
+    is_reserved(name) || name == SHARES_NAME
+}
+
+/// Whether only the daemons may write to a file system.
 pub fn is_reserved(name: &str) -> bool {
     [FS_NAME, JOURNALS_NAME].contains(&name)
 }

@@ -12,8 +12,8 @@ use crate::settings::Settings;
 use failure::{Failure, Outcome};
 use node::Node;
 use reports::answer::FsSetting;
-use services::is_reserved;
 use services::shell::{Linux, Site, Supervisors};
+use services::{is_internal, is_reserved};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ pub(crate) fn machine(
             .map(|mounts| mounts.writable())
             .unwrap_or_default()
     });
-    let machine = Linux::new(site, node, list);
+    let control = std::path::absolute(&settings.control).unwrap_or(settings.control.clone());
+    let machine = Linux::new(site, control.display().to_string(), node, list);
     machine.allow(settings.allow.clone());
     Arc::new(machine)
 }
@@ -83,20 +84,31 @@ impl Commands {
                 Ok(())
             }
             Request::Mkfs(order) | Request::MkfsWithSpread(order, _)
-                if is_reserved(&order.name) =>
+                if is_internal(&order.name) =>
             {
                 reserved(&order.name)
             }
             Request::FsSet {
                 setting: FsSetting::Name(new),
                 ..
-            } if is_reserved(new) => reserved(new),
+            } if is_internal(new) => reserved(new),
             Request::FsSet {
                 fs,
                 setting: FsSetting::Name(_),
                 ..
-            } => self.services.require_unused(fs, true).await,
-            Request::FsDelete { fs, .. } => self.services.require_unused(fs, false).await,
+            } => {
+                self.services.require_unshared(fs).await?;
+                self.services.require_unused(fs, true).await
+            }
+            Request::FsSet {
+                fs,
+                setting: FsSetting::PortableInodes,
+                ..
+            } => self.services.require_unshared(fs).await,
+            Request::FsDelete { fs, .. } => {
+                self.services.require_unshared(fs).await?;
+                self.services.require_unused(fs, false).await
+            }
             _ => Ok(()),
         }
     }

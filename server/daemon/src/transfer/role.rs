@@ -88,7 +88,7 @@ impl Opened {
 
     /// Makes the file system a replica, unless its role has changed since.
     pub(super) async fn demote(&self, seen: RoleChanges) -> Outcome<()> {
-        if services::is_reserved(&self.name) {
+        if services::is_internal(&self.name) {
             bail!(
                 "{} holds the state of the services, so it cannot be a replica",
                 self.name

@@ -871,7 +871,7 @@ problem_codes! {
             server's opens, because clients with delegations would miss the changes and the locks \
             of other nodes. A daemon in a container cannot even do that.",
         remedy: "Set `fs.leases-enable = 0` on each node that can be [the \
-            gateway](../operate/file-server.md#nfs). Then restart the NFS server.",
+            gateway](../operate/file-server.md#the-kernels-nfs-server). Then restart the NFS server.",
     }
     RequestTimeout = "request_timeout" {
         topic: ProblemTopic::Mounts,
@@ -969,6 +969,17 @@ problem_codes! {
         remedy: "Move the address with \
             [`--before-start`](../workloads/services.md#what-a-service-needs) instead, and run \
             `pulsar ha restart NAME`.",
+    }
+    ShareNotServed = "share_not_served" {
+        topic: ProblemTopic::Services,
+        severity: Severity::Bad,
+        meaning: "The server of a [share](../operate/file-server.md) runs, but does not serve this \
+            share. Its node asks it every five seconds. Often the directory is gone: a share \
+            follows it through a rename, but never takes another directory at the same path, not \
+            even one that a restore has made anew.",
+        remedy: "If the directory is gone, run `pulsar share remove NAME`, and add the share \
+            again. Its NFS clients must then mount it again. Otherwise look for the cause in \
+            `pulsar ha logs SERVICE`, and run `pulsar ha reload SERVICE`.",
     }
     CheckpointFailing = "checkpoint_failing" {
         topic: ProblemTopic::Stores,

@@ -113,6 +113,7 @@ const QUOTING: &[ProblemCode] = &[
     ProblemCode::ServiceOutsideWriter,
     ProblemCode::ServiceUnfenced,
     ProblemCode::HookLate,
+    ProblemCode::ShareNotServed,
     ProblemCode::CheckpointFailing,
     ProblemCode::KvDown,
     ProblemCode::TroupeDegraded,

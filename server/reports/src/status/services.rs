@@ -1,5 +1,6 @@
 //! The entries of the services in the report.
 
+use crate::borders::Protocol;
 use crate::states::{MemberStanding, ServiceState};
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +57,31 @@ pub struct MemberStatus {
     pub state: MemberStanding,
     /// The number of calls that it has finished, some seconds ago.
     pub applied: u64,
+}
+
+/// One directory that a service offers over NFS or SMB.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareStatus {
+    /// The name that the administrator has given it.
+    pub name: String,
+    /// How clients reach it.
+    pub protocol: Protocol,
+    /// What clients mount, such as `10.0.0.102:/www`.
+    pub address: String,
+    /// Its file system, unless that is deleted.
+    pub fs: Option<String>,
+    /// The present path of its directory in there. Only a list of the services looks for it.
+    pub path: Option<String>,
+    /// The networks that may mount it over NFS.
+    pub clients: Vec<String>,
+    /// Whether clients can change nothing.
+    pub read_only: bool,
+    /// Whether a client's root keeps its rights.
+    pub allow_root: bool,
+    /// Whether its server has said so, some seconds ago.
+    pub is_served: bool,
+    /// Why its server does not serve it, although that runs.
+    pub fault: Option<String>,
 }
 
 /// One service, store or troupe. A store has the node of its first partition, and the state of its
@@ -120,6 +146,9 @@ pub struct ServiceStatus {
     /// The partitions of a store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<PartitionStatus>,
+    /// The shares of a file server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<ShareStatus>,
     /// Those problems of the cluster that concern it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<super::Problem>,

@@ -198,6 +198,7 @@ pub(crate) const TEXT: &[&str] = &[
     "services::programs::shell::setup::Setup",
     "services::programs::shell::launch::Plan",
     "services::programs::shell::traces::Traces",
+    "services::shares::ServerPlan",
     // Volumes.
     "daemon::volumes::BindRecord",
     "volumes::store::Spec",

@@ -99,6 +99,7 @@ const OPEN_VALUES: &[(&str, &str)] = &[
     ("quota", "FS|DIR --files --group --size --user"),
     ("receive", "DIR --every-s --since"),
     ("replicate", "FS TARGET --at --dir --every --exclude --rate"),
+    ("share", "DIR NAME USER --ip --name --nfs --on"),
     (
         "snapshot",
         "DIR FS NAME PATH SNAPSHOT --at --daily --hourly --monthly --path --tag --weekly",

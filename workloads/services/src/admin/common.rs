@@ -48,7 +48,7 @@ impl Services {
     }
 
     /// Waits until all parts of these services are ready, and the nodes listen for their clients.
-    async fn until_serving(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
+    pub(super) async fn until_serving(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
         let world = self.look().await?;
         let parts = names.iter().flat_map(|name| {
             (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at))

@@ -1,4 +1,4 @@
-//! The commands `pulsar ha`, `pulsar kv`, `pulsar troupe`, `pulsar apply` and
+//! The commands `pulsar ha`, `pulsar kv`, `pulsar troupe`, `pulsar share`, `pulsar apply` and
 //! `pulsar node standby`.
 //!
 //! This file passes each order on to the `command` of its product, or to `common` if all products
@@ -9,6 +9,9 @@ mod common;
 mod consent;
 mod listening;
 mod owners;
+mod shares;
+
+pub use shares::NewShare;
 
 use crate::base::Services;
 use crate::base::answers::Answers;
@@ -17,7 +20,7 @@ use crate::catalog::find::{find, find_as};
 use crate::language::Entry;
 use crate::name::Name;
 use crate::programs::command::Start;
-use crate::spec::{Kind, Spec};
+use crate::spec::{Account, Kind, Spec, UserName};
 use crate::store::{self, FS_NAME, is_reserved};
 use failure::{Failure, Outcome};
 use reports::answer::Answer;
@@ -116,6 +119,14 @@ pub enum Order {
     },
     /// Print a line for each thing that would end on this node if it allowed only these users.
     TryConsent(Vec<String>),
+    /// Share a directory, and start a server for its address if that has none.
+    AddShare(Box<NewShare>),
+    /// End a share, and its server if that has no other.
+    RemoveShare(Name),
+    /// Set or delete the password of a user of the SMB shares.
+    SetAccount(UserName, Option<Account>),
+    /// Print all that the helper of a file server needs, as JSON.
+    PlanServer(Name),
 }
 
 impl Services {
@@ -196,6 +207,12 @@ impl Services {
                     .await?
             }
             Order::Standby { node, cancel } => self.standby(&node, cancel, answers).await?,
+            Order::AddShare(new) => Box::pin(self.add_share(*new, answers)).await?,
+            Order::RemoveShare(name) => Box::pin(self.remove_share(&name, answers)).await?,
+            Order::SetAccount(user, account) => {
+                Box::pin(self.set_account(user, account, answers)).await?
+            }
+            Order::PlanServer(name) => Box::pin(self.plan_server(&name)).await?,
         };
         Ok(Answer::done(text))
     }
@@ -207,10 +224,12 @@ impl Services {
             Some(name) => vec![find(&world.catalog, &name)?],
             None => world.catalog.wholes().collect(),
         };
-        let items = chosen
-            .into_iter()
-            .map(|service| world.summary(service))
-            .collect();
+        let mut items = Vec::new();
+        for service in chosen {
+            let mut item = world.summary(service);
+            Box::pin(self.add_paths(service, &mut item)).await;
+            items.push(item);
+        }
         Ok(Answer::Services { items })
     }
 

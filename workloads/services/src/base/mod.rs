@@ -3,7 +3,7 @@
 //!
 //! - `offer` publishes what this machine can run. `survey`, `rehearsal` and `hooks` find that out.
 //! - `questions` asks and answers the other nodes, and `answers` talks to the client of a command.
-//! - `safety` creates the two file systems of this layer.
+//! - `safety` creates the file systems of this layer.
 //!
 //! Invariant: when the node loses its locks, its supervisors and their programs are killed before
 //! any call of theirs can continue.

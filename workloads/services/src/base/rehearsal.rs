@@ -254,6 +254,13 @@ impl Services {
             }
         };
         let _ = timeout(TIME_MAX, each).await;
+
+        // `share add` needs all reasons, and the nodes make no offers before the first service.
+        for draft in drafts.iter().filter(|draft| !draft.spec.shares.is_empty()) {
+            if let Some(lack) = world.unfitness(self.node.cluster().local(), &means, draft) {
+                all.entry(draft.name.clone()).or_default().fault = Some(lack.to_string());
+            }
+        }
         all
     }
 

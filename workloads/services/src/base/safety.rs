@@ -1,16 +1,17 @@
-//! Creates the two file systems of this layer, and keeps the catalog as safe as the data.
+//! Creates the file systems of this layer, and keeps the catalog as safe as the data.
 //!
 //! Invariants:
 //! - The file system of the catalog stays on one mirror, unless a cluster with older nodes has put
 //!   journals there.
-//! - Both file systems have at least the copies of the safest other one, as far as the nodes that
+//! - All of them have at least the copies of the safest other one, as far as the nodes that
 //!   are up can hold them.
 //! - A new catalog never meets the journals of an old one, whose keys it would take for its own.
 
 use super::Services;
 use super::answers::{Answers, note};
 use crate::catalog::{Catalog, Edition, Service};
-use crate::store::{self, FS_NAME, JOURNALS_NAME, is_reserved};
+use crate::spec::Protocol;
+use crate::store::{self, FS_NAME, JOURNALS_NAME, SHARES_NAME, is_internal};
 use crate::world::World;
 use cluster::{Config, Epoch, FsId};
 use failure::{Failure, Outcome, bail};
@@ -21,9 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 
-/// The limit of the catalog's file system: one region.
+/// The limit of the catalog's file system, and of that of the NFS servers: one region.
 const STATE_BYTES: u64 = 64 << 20;
-/// Both file systems have this many copies, even if no other one has.
+/// The file systems of this layer have this many copies, even if no other one has.
 const COPIES_MIN: u8 = 2;
 /// The pause after each attempt to make a file system safer.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
@@ -49,7 +50,7 @@ pub(crate) struct Protection {
 fn safest(config: &Config) -> Protection {
     let spreads = &config.placement.spreads;
     let all = config.filesystems.iter();
-    let of_users = all.filter(|(_, fs)| !is_reserved(&fs.name));
+    let of_users = all.filter(|(_, fs)| !is_internal(&fs.name));
     match of_users.max_by_key(|(id, fs)| (fs.copies, spreads.contains_key(id))) {
         Some((id, fs)) => Protection {
             copies: fs.copies,
@@ -87,19 +88,21 @@ fn copies_max(config: &Config) -> u8 {
     BTreeSet::from_iter(nodes).len().clamp(1, u8::MAX.into()) as u8
 }
 
-/// The next setting that one of the two file systems needs to be as safe.
+/// The next setting that one of those file systems needs to be as safe.
 fn next_raise(config: &Config) -> Option<(&'static str, FsSetting)> {
     let Protection { copies, spread } = safest(config);
     let copies = copies.max(COPIES_MIN).min(copies_max(config));
-    [FS_NAME, JOURNALS_NAME].into_iter().find_map(|name| {
-        match config.fs_named(name).filter(|(_, fs)| fs.formatted)? {
-            (_, fs) if fs.copies < copies => Some((name, FsSetting::Copies(copies))),
-            (id, _) if spread.is_some() && !config.placement.spreads.contains_key(&id) => {
-                Some((name, FsSetting::Spread(spread.clone())))
-            }
-            _ => None,
-        }
-    })
+    [FS_NAME, JOURNALS_NAME, SHARES_NAME]
+        .into_iter()
+        .find_map(
+            |name| match config.fs_named(name).filter(|(_, fs)| fs.formatted)? {
+                (_, fs) if fs.copies < copies => Some((name, FsSetting::Copies(copies))),
+                (id, _) if spread.is_some() && !config.placement.spreads.contains_key(&id) => {
+                    Some((name, FsSetting::Spread(spread.clone())))
+                }
+                _ => None,
+            },
+        )
 }
 
 impl Services {
@@ -178,6 +181,20 @@ impl Services {
             })
     }
 
+    /// Creates the file system of the NFS servers, if `next` has one.
+    pub(crate) async fn provide_for_shares(
+        &self,
+        next: &Catalog,
+        answers: &Answers,
+    ) -> Outcome<()> {
+        let is_nfs = |service: &Service| service.spec.protocol() == Some(Protocol::Nfs);
+        if next.services.iter().any(is_nfs) {
+            let purpose = "the state of the NFS servers";
+            Box::pin(self.create(SHARES_NAME, Some(STATE_BYTES), purpose, answers)).await?;
+        }
+        Ok(())
+    }
+
     /// Chooses the file system for each journal that `next` begins.
     pub(crate) async fn choose_journals(
         &self,
@@ -213,7 +230,7 @@ impl Services {
         Ok(())
     }
 
-    /// Gives the two file systems the copies that another one has got since. The first node with an
+    /// Gives these file systems the copies that another one has got since. The first node with an
     /// offer does that.
     pub(crate) fn follow_copies(&self, world: &World) {
         let is_first = world.offers.keys().next() == Some(&self.node.cluster().local());

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Each service stands after those that it names in `with` and `after`. So no start waits in a
 //!   cycle.
-//! - No two services have the same address or unit.
+//! - No two services have the same address, unit or share.
 
 mod apart;
 pub(crate) mod find;
@@ -242,6 +242,10 @@ impl Catalog {
                 known.born = edition;
             }
 
+            if known.spec.shares != spec.shares {
+                known.reload = edition;
+            }
+
             known.spec = spec;
             known.home = home;
         }
@@ -465,6 +469,12 @@ impl Service {
         places(self.home.iter().chain(&self.more_homes), &self.spec)
     }
 
+    /// The file systems of its directories, or of its shares.
+    pub(crate) fn filesystems(&self) -> impl Iterator<Item = FsId> {
+        let homes = self.home.iter().chain(&self.more_homes);
+        homes.map(|home| home.fs).chain(self.spec.shared_fs())
+    }
+
     /// The name of those files. No later service of its name has the same one.
     pub(crate) fn data_key(&self) -> String {
         format!("data.{}.{}", self.born.0, self.name)
@@ -493,7 +503,12 @@ impl Service {
                 format!("the port {}", listen_address.address.port()),
             )
         });
+        let shares = self.spec.shares.iter().map(|share| {
+            let name = share.name.as_str().to_lowercase();
+            ("shares", format!("the share {name}"))
+        });
         addresses
+            .chain(shares)
             .chain(
                 self.spec
                     .unit

@@ -194,6 +194,7 @@ impl Services {
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
         Box::pin(self.choose_journals(&world.catalog, &mut next, answers)).await?;
+        self.provide_for_shares(&next, answers).await?;
 
         self.retire_for(&mut next, &mut world.catalog, &store, life, answers)
             .await?;

@@ -231,7 +231,9 @@ impl Services {
             }
         }
 
-        check_user(&entry.spec, known.map(|known| &known.spec))?;
+        let old = known.map(|known| &known.spec);
+        check_user(&entry.spec, old)?;
+        Box::pin(self.check_shares(&entry.spec, old)).await?;
         // A new service may wait for its labels. One that runs would stop.
         if known.is_some_and(|known| known.spec.on != entry.spec.on)
             && world

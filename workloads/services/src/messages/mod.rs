@@ -182,6 +182,16 @@ pub struct Failures {
     pub late: BTreeMap<Name, u32>,
 }
 
+/// What a file server has answered.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Serving {
+    /// The last reload that had ended before.
+    pub reloaded: Edition,
+    /// Each share that it was asked for, with the reason if it is not served.
+    pub faults: BTreeMap<Name, Option<String>>,
+}
+
 /// The state of a resource group's services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -218,9 +228,18 @@ pub struct Progress {
     pub usage: Option<Usage>,
     /// The figures of a troupe's leader.
     pub roster: Option<Roster>,
+    /// The answers of a file server that is ready. The daemon adds them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub serving: Option<Serving>,
 }
 
 impl Progress {
+    /// The last reload of a service that has ended.
+    pub(crate) fn reloaded(&self, name: &Name) -> Edition {
+        let reload = self.reloads.get(name);
+        reload.map(|(edition, _)| *edition).unwrap_or_default()
+    }
+
     /// Whether no service has a process or an address.
     pub fn is_idle(&self) -> bool {
         self.members.values().all(|member| member.runs.is_none())

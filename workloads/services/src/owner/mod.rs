@@ -17,7 +17,7 @@ use crate::catalog::{Service, Term};
 use crate::handover::{Mark, Marking, Tenure, lease_end};
 use crate::lock::{self, Lock};
 use crate::machine::Link;
-use crate::messages::{Directive, Orders, Progress, Report, ServiceState};
+use crate::messages::{Directive, Orders, Progress, Report, ServiceState, Serving};
 use crate::name::Name;
 use crate::programs::supervisor::STUCK;
 use crate::reason::Reason;
@@ -28,6 +28,7 @@ use crate::{kv, troupes};
 use checkpointers::Checkpointers;
 use cluster::{BoxFuture, Epoch, Incarnation, watch};
 use failure::Outcome;
+use parking_lot::Mutex;
 use reports::events::Kind;
 use reports::status::node_name;
 use std::sync::Arc;
@@ -92,6 +93,8 @@ struct ResourceGroup<'a> {
     life: Incarnation,
     /// A revert after this epoch ends the term.
     epoch: Epoch,
+    /// See [`Progress::serving`].
+    serving: Mutex<Option<Serving>>,
 }
 
 impl Services {
@@ -113,6 +116,7 @@ impl Services {
                 name: &name,
                 life,
                 epoch: self.node.config().epoch,
+                serving: Mutex::default(),
             })
             .begin(last, builtin)
             .await
@@ -139,6 +143,7 @@ impl Services {
                     name: &name,
                     life,
                     epoch: report.epoch.unwrap_or(self.node.config().epoch),
+                    serving: Mutex::default(),
                 };
                 group
                     .hold(
@@ -294,10 +299,15 @@ impl ResourceGroup<'_> {
                         self.direct(tenure, link, &word, storeds, &searched, &mut checkpointers);
                     // The search can wait for a process, and the service leases must not.
                     let reverted = self.services.until_files_revert(self.name, &searched);
+                    let progress = || word.borrow().1.clone();
+                    let probing = self
+                        .services
+                        .watch_shares(self.name, progress, &self.serving);
                     let directed = tokio::select! {
                         biased;
                         directed = directing => directed,
                         () = reverted => Err(self.abandon()),
+                        never = probing => match never {},
                     };
                     checkpointers.end().await;
                     directed.err()
@@ -486,6 +496,7 @@ impl ResourceGroup<'_> {
         let mut progress = said.clone();
         checkpointers.complete(&mut progress);
         self.services.add_users(&mut progress);
+        progress.serving.clone_from(&self.serving.lock());
         progress
     }
 
@@ -571,6 +582,7 @@ impl ResourceGroup<'_> {
             orders.stays_from = Some(0);
         }
         checkpointers.describe(&mut orders);
+        self.services.machine.add_servers(&mut orders);
         Some(orders)
     }
 

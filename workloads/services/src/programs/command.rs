@@ -11,6 +11,7 @@ use crate::changes::wait::SLACK;
 use crate::messages::ServiceState;
 use crate::name::Name;
 use crate::reason::{ExplainedState, Reason};
+use crate::world::World;
 use crate::world::lack::Lack;
 use cluster::NodeId;
 use failure::{Failure, Outcome};
@@ -312,7 +313,7 @@ impl Services {
         let change: Change = Box::new(move |world, catalog| {
             let spec = &find(&world.catalog, &own)?.spec;
             let edition = catalog.edition;
-            if spec.care.reload.is_none() && spec.unit.is_none() {
+            if spec.care.reload.is_none() && spec.unit.is_none() && spec.shares.is_empty() {
                 let line = if spec.has_program() {
                     "kill -HUP $MAINPID"
                 } else {
@@ -346,31 +347,44 @@ impl Services {
 
         let before = self.edit(change, answers).await?;
         let service = find(&before.catalog, &name)?;
-        let mut pace = Pace::new(answers);
-        let began = Instant::now();
-        let why = loop {
-            let world = self.look().await?;
-            let result = world
-                .live(&service.group)
-                .and_then(|record| record.progress.reloads.get(&name));
-            match result.filter(|(edition, _)| *edition >= service.reload) {
-                Some((_, Ok(()))) => return Ok(format!("service {name} has reloaded")),
-                Some((_, Err(why))) => break why.clone(),
-                None if !world.is_ready(&name)
-                    || world.starts(service) != before.starts(service) =>
-                {
-                    break "has not ended before the service".into();
-                }
-                None if began.elapsed() >= service.spec.start_time() + SLACK => {
-                    break "has no result yet".into();
-                }
-                None => pace.wait(|| format!("{name} reloads"), 0, 0).await,
-            }
+        let why = match self.await_reload(&before, service, answers).await? {
+            Some(Ok(())) => return Ok(format!("service {name} has reloaded")),
+            Some(Err(why)) => why,
+            None => "has not ended before the service".into(),
         };
-
         Err(Failure::new(format!(
             "the reload of service {name} {why}; 'pulsar ha logs {name}' shows its output"
         )))
+    }
+
+    /// Waits for the result of the reload that the catalog of `before` asks for. `None` if the
+    /// service has ended first.
+    pub(crate) async fn await_reload(
+        &self,
+        before: &World,
+        service: &Service,
+        answers: &Answers,
+    ) -> Outcome<Option<Result<(), String>>> {
+        let name = &service.name;
+        let mut pace = Pace::new(answers);
+        let began = Instant::now();
+        loop {
+            let world = self.look().await?;
+            let result = world
+                .live(&service.group)
+                .and_then(|record| record.progress.reloads.get(name));
+            let runs = world.is_ready(name) || world.is_starting(service);
+            match result.filter(|(edition, _)| *edition >= service.reload) {
+                Some((_, result)) => return Ok(Some(result.clone())),
+                None if !runs || world.starts(service) != before.starts(service) => {
+                    return Ok(None);
+                }
+                None if began.elapsed() >= service.spec.start_time() + SLACK => {
+                    return Ok(Some(Err("has no result yet".into())));
+                }
+                None => pace.wait(|| format!("{name} reloads"), 0, 0).await,
+            }
+        }
     }
 
     async fn rehearse_group(&self, name: &Name) -> Outcome<()> {

@@ -796,6 +796,7 @@ impl Supervisor {
             users: BTreeMap::new(),
             usage: None,
             roster: None,
+            serving: None,
         };
 
         Report {

@@ -16,21 +16,25 @@ pub use crate::programs::shell::systemctl::{
 };
 pub use crate::programs::shell::traces::Supervisors;
 pub use crate::programs::shell::unit::{Properties, has_systemd};
+pub use crate::shares::shell::SHARE_HELPER;
+pub use crate::shares::shell::helper::{AskDaemon, ShareRequest, share_helper};
 pub use crate::troupes::shell::call_from_member;
 pub use listeners::{Listeners, Paused};
 
 use crate::catalog::listen_address::ListenAddress;
 use crate::machine::{
-    ClientServer, Excerpt, Findings, Guarded, Link, Machine, Means, Part, Rehearsal, Survey,
+    ClientServer, Excerpt, FileServer, Findings, Guarded, Link, Machine, Means, Part, Rehearsal,
+    Survey,
 };
-use crate::messages::Directive;
 use crate::messages::shim::Pipe;
+use crate::messages::{Directive, Orders};
 use crate::name::Name;
 use crate::programs::shell::guard::Guards;
 use crate::programs::shell::launch::{self, OWN_PROGRAM};
 use crate::programs::shell::setup::{SUPERVISOR, Setup};
 use crate::programs::shell::traces::Fences;
 use crate::programs::shell::{addresses, cgroup, log, process, program, unit, wire, writers};
+use crate::shares;
 use crate::spec::{Address, ROOT, Spec};
 use cluster::{BoxFuture, Cluster};
 use linux::look::{is_shortage, patiently};
@@ -83,6 +87,8 @@ pub type ListMounts = Box<dyn Fn() -> (Vec<(String, String)>, bool) + Send + Syn
 /// This machine.
 pub struct Linux {
     site: Site,
+    /// The daemon's socket.
+    control: String,
     cluster: Arc<dyn Cluster>,
     mounts: ListMounts,
     /// All means except the mounts.
@@ -95,11 +101,12 @@ pub struct Linux {
 
 impl Linux {
     /// A machine that allows no user yet.
-    pub fn new(site: Site, node: &Node, mounts: ListMounts) -> Linux {
+    pub fn new(site: Site, control: String, node: &Node, mounts: ListMounts) -> Linux {
         Linux {
             guards: Guards::new(site.clone(), node.events().clone()),
             fences: Arc::new(Fences::new(site.supervisors.clone())),
             site,
+            control,
             cluster: node.cluster().clone(),
             mounts,
             means: Mutex::default(),
@@ -228,7 +235,25 @@ impl Machine for Linux {
     }
 
     fn rehearse(&self, rehearsal: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
-        Box::pin(crate::programs::shell::rehearse::run(&self.site, rehearsal))
+        let server = FileServer::of(&rehearsal.name, &rehearsal.spec).filter(|_| rehearsal.is_fit);
+        Box::pin(async move {
+            let mut found = crate::programs::shell::rehearse::run(&self.site, rehearsal).await?;
+            if let Some(FileServer { protocol, ip, .. }) = server {
+                let lack = spawn_blocking(move || shares::shell::needs::lack(protocol, ip));
+                found.fault = found.fault.or(lack.await.ok()?);
+            }
+            Some(found)
+        })
+    }
+
+    fn add_servers(&self, orders: &mut Orders) {
+        for member in &mut orders.members {
+            shares::shell::describe(member, &self.control);
+        }
+    }
+
+    fn probe_shares(&self, server: FileServer) -> BoxFuture<'_, BTreeMap<Name, String>> {
+        Box::pin(shares::shell::probe(server))
     }
 
     fn guard(&self, units: Vec<Guarded>) -> BoxFuture<'static, ()> {

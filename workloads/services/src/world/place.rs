@@ -333,12 +333,8 @@ impl World {
 
     /// See [`Orders::stalled`]. `held_up` has the longest wait in each file system.
     pub(crate) fn stalled(&self, group: &Name, held_up: &VecMap<FsId, Duration>) -> BTreeSet<Name> {
-        let suffers = |service: &&Service| match &service.home {
-            Some(home) => service
-                .more_homes
-                .iter()
-                .chain([home])
-                .any(|home| held_up.contains_key(&home.fs)),
+        let suffers = |service: &&Service| match service.filesystems().next() {
+            Some(_) => service.filesystems().any(|fs| held_up.contains_key(&fs)),
             None => held_up.values().any(|time| *time < STALL_MAX),
         };
         self.catalog

@@ -36,8 +36,8 @@ pub(crate) fn has_reverted<'a>(
     since: Epoch,
 ) -> bool {
     for service in services {
-        let mut homes = service.home.iter().chain(&service.more_homes);
-        if homes.any(|home| config.last_revert(home.fs).abandons(since)) {
+        let mut used = service.filesystems();
+        if used.any(|fs| config.last_revert(fs).abandons(since)) {
             return true;
         }
 

@@ -96,6 +96,7 @@ impl World {
             log_bytes: None,
             max_log_bytes: None,
             partitions: Vec::new(),
+            shares: Vec::new(),
             problems: Vec::new(),
         }
     }

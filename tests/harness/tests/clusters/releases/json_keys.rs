@@ -38,6 +38,7 @@ const RUNNING: &[Line] = &[
     ("pulsar receive copy --state", 1),
     ("pulsar replicate status", 2),
     ("pulsar scrub status", 1),
+    ("pulsar share list", 1),
     ("pulsar snapshot diff dev first", 2),
     ("pulsar snapshot list", 2),
     ("pulsar snapshot list dev", 2),

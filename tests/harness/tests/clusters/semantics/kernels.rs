@@ -269,3 +269,9 @@ fn nfs_clients_continue_after_a_failover() {
     let program = source("tests/kernel/changes.py");
     emulate_with_nfs(2, "tests/kernel/nfs.sh", program);
 }
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel; alone, because it emulates three nodes"]
+fn nfs_clients_keep_locks_in_shares() {
+    emulate("6.1", 2, "tests/kernel/shares.sh", &[]);
+}

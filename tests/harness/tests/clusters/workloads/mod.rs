@@ -7,6 +7,7 @@ pub(crate) mod long_systemd;
 mod power_cuts;
 mod programs;
 pub(crate) mod services;
+mod shares;
 pub(crate) mod stores;
 mod tenancies;
 pub(crate) mod troupes;

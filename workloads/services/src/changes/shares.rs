@@ -1,0 +1,74 @@
+//! Checks the directories of new shares against their file system.
+
+use crate::base::Services;
+use crate::spec::{Mistake, Share, ShareRoot, Spec};
+use crate::store::is_internal;
+use cluster::config::{Level, is_within};
+use failure::{Context, Failure, Outcome};
+use fs::Ino;
+
+impl Services {
+    /// The path of a directory from the root of its file system, unless it has been removed.
+    pub(crate) async fn shared_path(&self, directory: ShareRoot) -> Outcome<Option<Vec<u8>>> {
+        let config = self.node.config();
+        let Some(name) = config.filesystems.get(&directory.fs).map(|fs| &fs.name) else {
+            return Ok(None);
+        };
+
+        let (_, fs) = Box::pin(self.node.mounts.filesystem_until_revert(name)).await?;
+        let what = || format!("cannot find a directory of {name}");
+        let found = fs.find_directory(directory.id).await.context(what)?;
+        if found.is_none() {
+            return Ok(None);
+        }
+        fs.path_of(Ino(directory.id.ino)).await.context(what)
+    }
+
+    /// A share that `known` has already may have lost its directory, and must not keep the others
+    /// from changing.
+    pub(super) async fn check_shares(
+        &self,
+        spec: &Spec,
+        known: Option<&Spec>,
+    ) -> Result<(), Mistake> {
+        let old = known.map_or(&[][..], |known| &known.shares);
+        for share in &spec.shares {
+            if old.iter().all(|old| old.directory != share.directory) {
+                let checked = self.check_share(share, &spec.shares).await;
+                checked.map_err(|error| Mistake::new("shares", error.message))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_share(&self, share: &Share, all: &[Share]) -> Outcome<()> {
+        let config = self.node.config();
+        let refuse = |text: String| Err(Failure::new(text));
+        if config.level < Level::GUARDS {
+            return refuse("shares work only after all nodes are upgraded".into());
+        }
+        if let Some(fs) = config.filesystems.get(&share.directory.fs)
+            && is_internal(&fs.name)
+        {
+            return refuse(format!("{} holds the state of the services", fs.name));
+        }
+
+        let name = &share.name;
+        let Some(path) = self.shared_path(share.directory).await? else {
+            return refuse(format!("the directory of share {name} does not exist"));
+        };
+        for other in all.iter().filter(|other| other.number != share.number) {
+            // The kernel keeps a directory in only one place of a mount.
+            if let Some(theirs) = self.shared_path(other.directory).await?
+                && (is_within(&path, &theirs) || is_within(&theirs, &path))
+            {
+                return refuse(format!(
+                    "one of the shares {} and {name} contains the other, so {name} needs another \
+                     address",
+                    other.name
+                ));
+            }
+        }
+        Ok(())
+    }
+}
