@@ -80,7 +80,7 @@ const DAILY: [(&str, &str); 15] = [
     ("ha", "Run services with failover to another node"),
 ];
 /// A user of a file system can do without these.
-const FURTHER_TOOLS: [&str; 5] = ["apply", "kv", "troupe", "shutdown", "debug"];
+const FURTHER_TOOLS: [&str; 6] = ["share", "apply", "kv", "troupe", "shutdown", "debug"];
 const MORE_HELP: &str =
     "'pulsar COMMAND --help' has examples. 'pulsar --help | less' describes all.";
 
