@@ -34,8 +34,6 @@ pub(super) async fn connect(ip: IpAddr) -> io::Result<TcpStream> {
             IpAddr::V4(_) => TcpSocket::new_v4(),
             IpAddr::V6(_) => TcpSocket::new_v6(),
         }?;
-        // A closed connection must not hold one of these few ports.
-        socket.set_zero_linger()?;
         match socket.bind(SocketAddr::new(ip, port)) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
             bound => bound?,

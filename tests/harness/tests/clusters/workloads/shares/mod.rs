@@ -217,14 +217,33 @@ assert refusal(lambda: client.get(uploads, 'file')) == STALE
 client.write(file, 0, b'still open')
 assert client.sessions == 1
 
+# A removed file stays usable, but one that has left the share does not.
+removed, moved = (client.open(top, name, write=True) for name in ('removed', 'moved'))
+os.remove('n3/site/removed'); os.rename('n3/site/moved', 'n3/moved')
+while refusal(lambda: client.read(moved)) != STALE:
+    time.sleep(0.1)
+client.write(removed, 0, b'nameless')
+assert client.read(removed) == b'nameless'
+
 pulsar('share add dev:/site --name all --nfs ::/0 --ip fd00::102 --on n1 --read-only --allow-root')
-os.system('ip address add fd00::3/64 dev eth0 nodad')
 root = Client('fd00::102', 0, 0)
 assert root.get(root.find('all'), 'of-root') == b'secret\\n'
 assert refusal(lambda: root.put(root.find('all'), 'file', b'')) == ROFS
 
 pulsar('share add dev:/uploads --nfs 10.77.0.9 --ip 10.77.0.104 --on n1')
 assert refusal(lambda: Client('10.77.0.104').find('uploads'))
+";
+
+/// A program has the client's lock between two servers, so the reclaim fails.
+const NFS_RIVAL: &str = "
+import fcntl
+client = Client('10.77.0.102')
+client.lock(file := client.open(client.find('www'), 'open', write=True))
+pulsar('ha stop nfs-10.77.0.102')
+with open('n3/site/open', 'r+') as rival:
+    fcntl.lockf(rival, fcntl.LOCK_EX)
+pulsar('ha start nfs-10.77.0.102')
+assert refusal(lambda: client.read(file)) == DENIED
 ";
 
 #[test]
@@ -248,6 +267,7 @@ fn nfs_clients_get_only_their_rights() {
     assert_eq!(read, "still open");
     assert_eq!(shares(&cluster)[0]["path"], "/site");
     assert_eq!(codes(&cluster, 3), ["no_standby_node"; 2]);
+    python(&cluster, NFS_RIVAL);
 
     // The file of the services restores a share with its directory.
     let printed = cluster.dir().join("state/services.toml");

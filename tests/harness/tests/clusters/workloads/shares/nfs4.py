@@ -1,7 +1,7 @@
 """A small client of NFS 4.1 (RFC 8881). Unlike libnfs, it keeps handles and locks, and reclaims them after a failover."""
 import errno, os, socket, struct, time
 
-NOENT, ACCESS, ROFS, STALE, DELAY, GRACE, BADSESSION = 2, 13, 30, 70, 10008, 10013, 10052
+NOENT, ACCESS, ROFS, STALE, DELAY, DENIED, GRACE, BADSESSION = 2, 13, 30, 70, 10008, 10010, 10013, 10052
 PATIENCE_S = 90
 
 
