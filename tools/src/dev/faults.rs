@@ -66,6 +66,13 @@ impl Dev {
             for node in nodes {
                 FdKeepers::of(&self.settings(*node)?).dismiss();
             }
+
+            // No program outlives the mounts of a real machine, and tells its clients of errors.
+            // The daemon in turn must not report the end of its programs.
+            self.signal(nodes, Signal::SIGSTOP)?;
+            for node in nodes {
+                Supervisors::beside(&self.settings(*node)?.control).strike_all();
+            }
         }
 
         self.signal(nodes, Signal::SIGKILL)?;

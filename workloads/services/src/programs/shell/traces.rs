@@ -412,6 +412,14 @@ impl Supervisors {
         Ok(true)
     }
 
+    /// Sends SIGKILL to all supervisors and their programs. It waits for nothing, so
+    /// [`Supervisors::clear_all`] must follow.
+    pub fn strike_all(&self) {
+        for group in self.groups().unwrap_or_default() {
+            let _ = self.strike(&group);
+        }
+    }
+
     /// Ends all supervisors and their programs, while no daemon runs. Returns false if a process
     /// survives.
     pub fn clear_all(&self) -> bool {
