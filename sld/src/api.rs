@@ -418,6 +418,15 @@ impl TokenSet {
     }
 }
 
+/// Keeps an exclusive token on this node, without keeping its operations out.
+pub struct TokenPin {
+    /// Its drop ends the pin.
+    pub guard: TokenSet,
+    /// Gets a message when the token must leave, or another caller wants the pin. The owner must
+    /// then drop the guard within a limit of its own. A pin that ends first closes the channel.
+    pub is_in_the_way: tokio::sync::oneshot::Receiver<()>,
+}
+
 /// Durable blocks of file data to which no pointer leads yet. The disk frees them if this is
 /// dropped before `linked`.
 pub trait EarlyData: Send + Sync {
@@ -718,6 +727,12 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     fn close_watched(&self, object: ObjectId) -> bool {
         self.set_open(object, false);
         false
+    }
+
+    /// Pins the exclusive token that the caller holds. `None` if that is lost or has a pin already,
+    /// or if this disk has no pins.
+    fn pin(&self, _object: ObjectId) -> Option<TokenPin> {
+        None
     }
 
     /// Whether this node has the exclusive token, and knows that no other has the object open. The

@@ -26,8 +26,8 @@ pub use absence::{Grant, Granted};
 pub use api::{
     After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
     FlushTarget, InWindow, LossReports, Mode, Need, NodeSet, ObjectId, Operation, PendingRead,
-    Purpose, RUN_MAX, RUN_MIN, ReserveLeft, StoredBlocks, TokenSet, Upcalls, Usage, Use, Want,
-    Write, WriteClass, WriteId, ZEROS, each_dated_tag, each_tag, in_disk_order,
+    Purpose, RUN_MAX, RUN_MIN, ReserveLeft, StoredBlocks, TokenPin, TokenSet, Upcalls, Usage, Use,
+    Want, Write, WriteClass, WriteId, ZEROS, each_dated_tag, each_tag, in_disk_order,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;

@@ -479,6 +479,10 @@ impl Disk for PulsarDisk {
         is_unchanged && self.trusts_memory()
     }
 
+    fn pin(&self, object: ObjectId) -> Option<crate::TokenPin> {
+        self.shared.node.pin(object)
+    }
+
     fn is_open_only_here(&self, object: ObjectId) -> bool {
         self.shared.node.look(|t| {
             let is_exclusive = t.holder.held(object) == Some(Mode::Exclusive);

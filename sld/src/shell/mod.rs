@@ -26,6 +26,7 @@ pub(crate) mod notices;
 mod pacing;
 mod packing;
 mod parking;
+mod pins;
 mod placing;
 mod recall;
 mod release;

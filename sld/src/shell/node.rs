@@ -99,6 +99,8 @@ impl Default for Options {
 pub(super) struct TokenState {
     pub(super) tokens: Tokens,
     waiters: BTreeMap<WaiterId, oneshot::Sender<()>>,
+    /// The owners of the pins, by the holder's generation and the object.
+    pub(super) pins: BTreeMap<(u64, ObjectId), oneshot::Sender<()>>,
     /// The configuration of the last view, once this daemon has been a member.
     config: Option<Arc<Config>>,
     /// The epoch of the last view. A new disk follows the reverts from there on.
@@ -212,6 +214,7 @@ impl Deferred {
             // `Node::handle` takes these, because they need an answer even without a disk.
             Event::Admitted(_)
             | Event::TimeSlice { .. }
+            | Event::PinInTheWay { .. }
             | Event::Revoke { .. }
             | Event::Unknown { .. }
             | Event::Asking { .. } => {}
@@ -236,7 +239,7 @@ impl Node {
         self.step_state(|s, now, step| f(&mut s.tokens, now, step))
     }
 
-    fn step_state<R>(
+    pub(super) fn step_state<R>(
         self: &Arc<Self>,
         f: impl FnOnce(&mut TokenState, cluster::Instant, &mut TokenEffects) -> R,
     ) -> R {
@@ -334,6 +337,12 @@ impl Node {
             Event::Admitted(waiter) => {
                 if let Some(wake) = state.waiters.remove(&waiter) {
                     let _ = wake.send(());
+                }
+            }
+            Event::PinInTheWay { object } => {
+                let generation = state.tokens.holder.generation();
+                if let Some(owner) = state.pins.remove(&(generation, object)) {
+                    let _ = owner.send(());
                 }
             }
             Event::TimeSlice { object, until } => {
@@ -682,6 +691,7 @@ impl Sld {
             tokens: Mutex::new(TokenState {
                 tokens: Tokens::new(cluster.local(), options.tokens),
                 waiters: BTreeMap::new(),
+                pins: BTreeMap::new(),
                 config: None,
                 epoch: cluster.view().borrow().epoch(),
                 has_return: false,

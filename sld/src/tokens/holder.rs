@@ -8,6 +8,8 @@
 //! Each grant begins a *time slice* (`time_slice`). A revoke takes effect only after it, so that
 //! many operations share one hand-over.
 //!
+//! A *pin* keeps an exclusive token here between operations, until its owner drops it (`pins`).
+//!
 //! A look-up usually precedes a change. If it got the shared token, the change would cost a second
 //! hand-over. So a node that has changed an object gives the whole token up, even to a reader, and
 //! it asks for the exclusive token the next time.
@@ -28,6 +30,7 @@
 //! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`), the lists of changed
 //! blocks (`changes`).
 
+mod pins;
 mod recovery;
 mod table;
 mod time_slice;
@@ -41,6 +44,7 @@ use crate::tokens::message::{Asserted, Membership, Memberships, Msg, Structures,
 use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
+use pins::PinState;
 use std::collections::{BTreeSet, VecDeque};
 use table::Table;
 use time_slice::{TimeSlice, Waits};
@@ -92,6 +96,11 @@ pub enum Event {
         object: ObjectId,
         /// When the time slice ends, unless another operation comes first.
         until: Instant,
+    },
+    /// Only a pin keeps a token from leaving. The shell must tell its owner.
+    PinInTheWay {
+        /// The object whose token is pinned.
+        object: ObjectId,
     },
     /// The token of an inode has come, and the node did not have it before. The shell must wake its
     /// sleeping blocks, or drop them.
@@ -183,6 +192,7 @@ struct Entry {
     /// The nodes behind `open_elsewhere`, if a master has named them.
     openers: Option<NodeSet>,
     time_slice: Option<Box<TimeSlice>>,
+    pin: PinState,
     /// Whether the master has said that a reader waits for this grant.
     has_reader: bool,
     /// Whether an operation has changed the object since the node got the token.
@@ -208,7 +218,8 @@ struct Entry {
 impl Entry {
     /// The revoke that is in effect.
     fn revoking(&self) -> Option<Option<Mode>> {
-        self.revoke.filter(|_| self.time_slice.is_none())
+        self.revoke
+            .filter(|_| self.time_slice.is_none() && self.pin == PinState::Absent)
     }
 
     /// Whether this is the time slice of a node that has changed the object, or has asked for the
@@ -268,7 +279,7 @@ impl Entry {
 
     /// Whether nothing uses the token, and nothing is about to happen to it.
     fn is_quiet(&self) -> bool {
-        !self.used() && self.is_undisturbed()
+        !self.used() && self.is_undisturbed() && self.pin == PinState::Absent
     }
 
     /// Whether nothing waits for the token, or for the end of its uses.
@@ -1149,6 +1160,9 @@ impl Holder {
         let is_kept = e.has_writers_time_slice() && e.revoke.is_some() && self.waits.keeps(object);
         if let Some(until) = e.advance_time_slice(self.now, self.time_slices, is_kept) {
             out.events.push(Event::TimeSlice { object, until });
+        }
+        if e.revoke.is_some() && e.time_slice.is_none() {
+            e.contest_pin(object, out);
         }
 
         let mut lacking = None;

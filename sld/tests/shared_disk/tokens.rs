@@ -227,6 +227,7 @@ impl World {
                         }
                     }
                     Event::Carried { .. } => unreachable!("this world has no blocks"),
+                    Event::PinInTheWay { .. } => unreachable!("this world has no pins"),
                     Event::TimeSlice { object, until } => node.time_slices.push((object, until)),
                     Event::Asking { object } => {
                         let ObjectId::Inode(p) = object else {
