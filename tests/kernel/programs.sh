@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the programs whose results depend on the kernel on two nodes: `programs.sh PULSAR`, as root in an empty directory. `machine.sh`
-# runs it under another kernel. PATH must lead to calls.py, events.py, inner_mounts.py, coherence, fsx2, and tests/programs/sqlite.sh.
+# runs it under another kernel. PATH must lead to calls.py, events.py, inner_mounts.py, coherence, fsx2, order, and tests/programs/sqlite.sh.
 #
 #   ONLY  a regular expression for the names of the checks to run
 set -euo pipefail
@@ -35,6 +35,15 @@ wal_mode() {
     [ "$found" = '40|ok' ]
 }
 
+# All writes go through the page cache.
+cached_order() {
+    local result=0
+    "$pulsar" dev --dir "$dir" on 1 fs set dev cache=always >/dev/null || return 1
+    order "${mounts[@]}" --seconds 15 --beside evictions,opens,unlocks,growth </dev/null || result=1
+    "$pulsar" dev --dir "$dir" on 1 fs set dev cache=auto >/dev/null
+    return $result
+}
+
 # git maps its packs and its index. tests/programs/git.sh would keep an emulated processor busy for many minutes.
 push_and_repack() {
     local git=(git -c user.name=test -c user.email=test@example.org -c init.templateDir= -c init.defaultBranch=main) mount clone
@@ -58,6 +67,7 @@ check fsx_shared fsx2 "${mounts[@]}" --seed 2 --ops 500
 check sqlite_journal env ROUNDS=10 sqlite.sh "${mounts[@]}"
 check sqlite_wal wal_mode
 check git push_and_repack
+check order cached_order
 if dpkg --compare-versions "$(uname -r)" ge 6.9; then
     check crash env PULSAR="$pulsar" calls.py "${mounts[@]}" crash
 fi

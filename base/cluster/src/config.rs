@@ -213,6 +213,9 @@ pub struct Config {
     /// The file systems with the setting `mappings=shared`.
     #[serde(skip)]
     pub shared_mappings: VecSet<FsId>,
+    /// The file systems with the setting `cache=always`.
+    #[serde(skip)]
+    pub always_cached: VecSet<FsId>,
     /// See [`Config::may_have_holes`].
     #[serde(skip)]
     pub unchecked_mirrors: VecSet<MirrorId>,

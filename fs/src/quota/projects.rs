@@ -144,6 +144,23 @@ impl FileSystem {
         })
     }
 
+    /// Whether an inode lies in a directory whose tenancy keeps all other nodes out.
+    ///
+    /// # Errors
+    /// `Stale`, those of the disk.
+    pub fn is_exclusive_here(&self, ino: Ino) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let snapshots = self.disk().snapshots();
+            if snapshots.tenancies.is_empty() {
+                return Ok(false);
+            }
+
+            let inode = self.for_look_up().inode(ino).await?;
+            let node = self.disk().life().0;
+            Ok(snapshots.tenancies.is_alone(node, inode.project))
+        })
+    }
+
     /// The project on which a tenancy of a directory rests. All inodes below the directory must
     /// name it, or they would pass the fence.
     ///

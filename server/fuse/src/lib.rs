@@ -56,6 +56,7 @@ pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{EndedMount, HeldRequests, InheritedMount};
 pub use requests::border::{Border, Share};
 pub use requests::context::{ConfirmLock, OnLoss, StopDelegations};
+pub use requests::gates::{CachesAlways, ServiceDirectories};
 pub use requests::hidden_root::HiddenRoot;
 pub use requests::sharing::{OnRefusal, Refusal, RefusedOpen, SharesMappings};
 pub use requests::tripwire::{OnSyncTrouble, SyncTrouble};

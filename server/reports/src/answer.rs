@@ -282,4 +282,6 @@ pub enum FsSetting {
     SharedMappings(bool),
     /// Inode numbers that suit programs which keep only 32 bits or a double. There is no way back.
     PortableInodes,
+    /// Whether all descriptors that read and write use the page cache.
+    AlwaysCached(bool),
 }

@@ -382,6 +382,9 @@ pub struct FsStatus {
     /// Whether several nodes may store into the mappings of one file at the same time.
     #[serde(default)]
     pub shared_mappings: bool,
+    /// Whether all descriptors that read and write use the page cache.
+    #[serde(default)]
+    pub always_cached: bool,
     /// Whether all its inode numbers suit programs that keep only 32 bits or a double.
     #[serde(default)]
     pub portable_inodes: bool,

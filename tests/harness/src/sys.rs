@@ -818,6 +818,12 @@ impl Mapping {
         Ok(bytes)
     }
 
+    /// Writes the whole mapping to the start of a file, in one call. Returns the bytes written.
+    pub fn write_to(&self, file: &File) -> io::Result<usize> {
+        // SAFETY: the kernel only reads the mapping, which exists as long as `self` lives.
+        count(unsafe { libc::pwrite(file.as_raw_fd(), self.start, self.len, 0) })
+    }
+
     /// Writes bytes to the mapping.
     pub fn store(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()> {
         std::os::unix::fs::FileExt::write_all_at(&self.scratch, bytes, 0)?;

@@ -167,6 +167,9 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
         Some(("mappings", "shared")) => Ok(FsSetting::SharedMappings(true)),
         Some(("mappings", "exclusive")) => Ok(FsSetting::SharedMappings(false)),
         Some(("mappings", _)) => Err("write mappings=shared or mappings=exclusive".into()),
+        Some(("cache", "always")) => Ok(FsSetting::AlwaysCached(true)),
+        Some(("cache", "auto")) => Ok(FsSetting::AlwaysCached(false)),
+        Some(("cache", _)) => Err("write cache=always or cache=auto".into()),
         Some(("inodes", "portable")) => Ok(FsSetting::PortableInodes),
         Some(("inodes", _)) => Err("write inodes=portable; there is no way back".into()),
         Some((key @ ("limit" | "reserve"), value)) => {
@@ -182,8 +185,9 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
             }
         }
         _ => Err(
-            "write copies=3, events=on, mappings=shared, inodes=portable, limit=2T, reserve=1T, \
-             spread=rack, class=ssd or structures=ssd; all but the first four also take 'none'"
+            "write copies=3, events=on, mappings=shared, cache=always, inodes=portable, limit=2T, \
+             reserve=1T, spread=rack, class=ssd or structures=ssd; all but the first five also \
+             take 'none'"
                 .into(),
         ),
     }

@@ -523,8 +523,9 @@ enum FsCommand {
         /// copies, these also take 'none'. structures is the class for the metadata. With
         /// events=on, inotify reports the changes of all nodes. With mappings=shared, several nodes
         /// may store into one mapped file at the same time, and mappings=exclusive forbids that
-        /// again. inodes=portable gives an older file system the inode numbers of a new one, and
-        /// needs it unmounted on all nodes
+        /// again. With cache=always, all descriptors that read and write use the page cache, and
+        /// with cache=auto only those of files that one node has to itself. inodes=portable gives
+        /// an older file system the inode numbers of a new one, and needs it unmounted on all nodes
         #[arg(value_parser = mkfs::setting)]
         setting: FsSetting,
         /// Do not ask before keeping only one copy. The command asks only on a terminal

@@ -360,6 +360,10 @@ pub(super) fn disks(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
     listed(&status, &status.disks, as_json, &heads, rows.collect())
 }
 
+fn mappings_setting(are_shared: bool) -> &'static str {
+    if are_shared { "shared" } else { "exclusive" }
+}
+
 pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     let has_classes = status
@@ -368,6 +372,7 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
         .any(|fs| fs.class.or(fs.structures).is_some());
     let has_events = status.filesystems.iter().any(|fs| fs.events);
     let shares_mappings = status.filesystems.iter().any(|fs| fs.shared_mappings);
+    let caches_always = status.filesystems.iter().any(|fs| fs.always_cached);
     let rows = status.filesystems.iter().map(|f| {
         let used = f.used_bytes.map_or("-".into(), human);
         let state = if f.formatted {
@@ -407,14 +412,10 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
             row.push(if f.events { "on" } else { "off" }.into());
         }
         if shares_mappings {
-            row.push(
-                if f.shared_mappings {
-                    "shared"
-                } else {
-                    "exclusive"
-                }
-                .into(),
-            );
+            row.push(mappings_setting(f.shared_mappings).into());
+        }
+        if caches_always {
+            row.push(if f.always_cached { "always" } else { "auto" }.into());
         }
         row
     });
@@ -430,6 +431,9 @@ pub(super) fn filesystems(place: &DaemonChoice, as_json: bool) -> Outcome<u8> {
     }
     if shares_mappings {
         heads.push("MAPPINGS");
+    }
+    if caches_always {
+        heads.push("CACHE");
     }
     listed(
         &status,

@@ -459,6 +459,7 @@ impl Config {
         self.reverts.remove(&id);
         self.events.remove(&id);
         self.shared_mappings.remove(&id);
+        self.always_cached.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();

@@ -180,6 +180,9 @@ pub enum PoolCommand {
         /// The regions. The command takes those that [`Config::trimmable_of`] selects.
         regions: super::RegionSet,
     },
+    /// Lets all descriptors that read and write use the kernel's pages, or only some. It needs
+    /// [`Level::GUARDS`].
+    CacheAlways(FsId, bool),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -337,6 +340,7 @@ impl Config {
             PoolCommand::AcceptLoss(lost) => self.accept_loss(*lost)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
             PoolCommand::ShareMappings(fs, are_shared) => self.share_mappings(*fs, *are_shared)?,
+            PoolCommand::CacheAlways(fs, is_always) => self.cache_always(*fs, *is_always)?,
             PoolCommand::SwitchInodeNumbers(fs, revision) => {
                 self.switch_inode_numbers(*fs, *revision)?;
             }

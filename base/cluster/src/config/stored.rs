@@ -43,6 +43,7 @@ const MAPS: u32 = 60;
 const CONFIG_SPACE: u32 = 61;
 const UNPROMISED_TRIMS: u32 = 62;
 const EXPOSED: u32 = 67;
+const ALWAYS_CACHED: u32 = 72;
 
 /// Decodes the next value, and advances `rest`.
 pub(super) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, DecodeError> {
@@ -87,6 +88,9 @@ impl Config {
         }
         if !self.shared_mappings.is_empty() {
             tagged.insert(SHARED_MAPPINGS, postcard::to_vec(&self.shared_mappings)?);
+        }
+        if !self.always_cached.is_empty() {
+            tagged.insert(ALWAYS_CACHED, postcard::to_vec(&self.always_cached)?);
         }
         if !self.unchecked_mirrors.is_empty() {
             let mirrors = postcard::to_vec(&self.unchecked_mirrors)?;
@@ -235,6 +239,7 @@ impl Config {
             REVERTS => self.reverts = postcard::from_bytes(section)?,
             EVENTS => self.events = postcard::from_bytes(section)?,
             SHARED_MAPPINGS => self.shared_mappings = postcard::from_bytes(section)?,
+            ALWAYS_CACHED => self.always_cached = postcard::from_bytes(section)?,
             UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(section)?,
             OLDER_COPIES => self.older_copies = postcard::from_bytes(section)?,
             LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(section)?,

@@ -513,10 +513,12 @@ fn commands(
     let problem_events =
         tokio::task::block_in_place(|| ProblemEvents::load(node, settings, cluster));
     let problems = problem_events.subscribe();
+    let services = Services::new(node.clone(), machine.clone(), running.identity.timing);
+    mounts.services.get_or_init(|| Arc::downgrade(&services));
     Arc::new(Commands {
         node: node.clone(),
         mounts,
-        services: Services::new(node.clone(), machine.clone(), running.identity.timing),
+        services,
         machine,
         history: tokio::task::block_in_place(|| History::load(node, settings, cluster)),
         charts: tokio::task::block_in_place(|| Charts::load(node, settings, cluster)),

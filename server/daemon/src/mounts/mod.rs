@@ -52,7 +52,7 @@ use reports::status::{MountEvents, MountInfo};
 use serve::Served;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 /// The mounts of this daemon.
 pub struct Mounts {
@@ -61,6 +61,8 @@ pub struct Mounts {
     pub(super) state_files: StateFiles,
     locks_per_user: usize,
     supervisors: services::shell::Supervisors,
+    /// The services begin after the mounts.
+    pub(crate) services: Arc<OnceLock<Weak<services::Services>>>,
     driver: Driver,
     file: PathBuf,
     /// A copy of `file` that does not depend on the system disk.
@@ -138,6 +140,7 @@ impl Mounts {
             state_files: StateFiles::of(settings),
             locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
             supervisors: services::shell::Supervisors::beside(&settings.control),
+            services: Arc::default(),
             driver: Driver::of(settings),
             file,
             spare_file,

@@ -40,6 +40,7 @@ enum Place {
         number: i64,
         first_argument: u64,
         second_argument: u64,
+        third_argument: u64,
         sixth_argument: u64,
         is_low: bool,
     },
@@ -147,6 +148,7 @@ impl Place {
                     number: call & !X32,
                     first_argument: numbers[0],
                     second_argument: numbers[1],
+                    third_argument: numbers[2],
                     sixth_argument: numbers.get(5).copied().unwrap_or(0),
                     is_low,
                 }
@@ -227,6 +229,27 @@ impl Place {
             libc::SYS_copy_file_range,
         ];
         self.is_in(&calls, &WRITE_32) || self.is_in(&copies, &[])
+    }
+
+    /// The length of this call's buffer, if it writes a single one.
+    fn write_length(self) -> Option<u64> {
+        let Place::Call { third_argument, .. } = self else {
+            return None;
+        };
+        self.is_in(&[libc::SYS_write, libc::SYS_pwrite64], &[])
+            .then_some(third_argument)
+    }
+
+    /// Whether this call reads a file's data.
+    fn reads(self) -> bool {
+        let calls = [
+            libc::SYS_read,
+            libc::SYS_pread64,
+            libc::SYS_readv,
+            libc::SYS_preadv,
+            libc::SYS_preadv2,
+        ];
+        self.is_in(&calls, &[])
     }
 
     /// The descriptor to which this call writes with `RWF_APPEND`.
@@ -399,6 +422,18 @@ impl Thread {
     /// `open`, also request attributes.
     pub(crate) async fn stats(self) -> bool {
         Place::of(self.0, SHORTLY).await.is_some_and(Place::stats)
+    }
+
+    /// Whether a glance shows the thread in a call that reads data or attributes. Such a call holds
+    /// no lock of the inode.
+    pub(crate) fn only_looks(self) -> bool {
+        let place = Place::at_a_glance(self.0).if_known();
+        place.is_some_and(|place| place.reads() || place.stats())
+    }
+
+    /// The number of bytes that the thread's call writes, if `/proc` shows it.
+    pub(crate) async fn write_length(self) -> Option<u64> {
+        Place::of(self.0, SHORTLY).await?.write_length()
     }
 
     /// Whether `/proc` shows the thread outside any call, where only a page fault can wait.

@@ -227,6 +227,7 @@ impl View {
             is_entry: entry.is_some(),
             place: entry.map(|entry| (INodeNo(entry.directory.number), &entry.name[..])),
             may_cache: false,
+            purges: false,
         };
         self.0.publish(occasion, attributes).attributes
     }

@@ -21,11 +21,12 @@ pub(crate) mod turns;
 pub(crate) mod users;
 
 pub(crate) use crate::mount_state::handle_bits::{
-    is_direct, is_lockable_directory, is_synchronous, is_unnoticed, number, reads, reads_and_writes,
+    is_direct, is_gated, is_lockable_directory, is_synchronous, is_unnoticed, maps_past_pages,
+    number, reads, reads_and_writes,
 };
 
 use crate::mount_state::handle_bits::{
-    BITS, DIRECT, LOCKABLE_DIRECTORY, MAPPABLE, SYNCHRONOUS, UNNOTICED,
+    BITS, DIRECT, GATED, LOCKABLE_DIRECTORY, MAPPABLE, SYNCHRONOUS, UNNOTICED,
 };
 use crate::mount_state::{Fact, MountState};
 use foldhash::HashMap;
@@ -130,11 +131,17 @@ impl Handles {
 
     /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
     pub(crate) fn open(&self, ino: u64, direct: bool, flags: i32) -> FileHandle {
+        self.open_with(ino, if direct { DIRECT } else { 0 }, flags)
+    }
+
+    /// Like `open`, for a handle that writes behind a gate.
+    pub(crate) fn open_gated(&self, ino: u64, flags: i32) -> FileHandle {
+        self.open_with(ino, DIRECT | GATED, flags)
+    }
+
+    fn open_with(&self, ino: u64, mut bits: u64, flags: i32) -> FileHandle {
         let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;
-        let mut bits = number << BITS;
-        if direct {
-            bits |= DIRECT;
-        }
+        bits |= number << BITS;
         if flags & nix::libc::O_DSYNC != 0 {
             bits |= SYNCHRONOUS;
         }

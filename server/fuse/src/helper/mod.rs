@@ -11,12 +11,14 @@
 //!
 //! Excludes: what the process does (`program`).
 
+mod gates;
 mod look_up;
 mod orders;
 pub mod program;
 mod proxies;
 pub(crate) mod tripwire;
 
+pub(crate) use gates::closes_gate;
 pub(crate) use orders::Inode;
 pub(crate) use proxies::lockers;
 

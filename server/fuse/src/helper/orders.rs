@@ -42,6 +42,8 @@ pub(super) enum Action {
     WriteBack,
     Tripwire(TripwireStep),
     Proxy(Option<LockKind>),
+    CloseGate,
+    RequireClean,
 }
 
 /// An error is an `errno`.

@@ -6,8 +6,8 @@
 //! - It has that mount only during an order, and while it holds a tripwire or a proxy.
 
 use super::orders::{Action, Answer, MESSAGE_BYTES_MAX, OPEN_FLAGS, Order, require_own_user};
-use super::proxies;
 use super::tripwire::Tripwire;
+use super::{gates, proxies};
 use crate::mount::open_inode::open_inode_with;
 use crate::mount::private::Superblock;
 use nix::errno::Errno;
@@ -147,6 +147,14 @@ fn obey(
         }
         Action::Tripwire(step) => step.obey(inode.node, mount, tripwire),
         Action::Proxy(kind) => proxies::obey(*inode, *kind, mount),
+        Action::CloseGate => {
+            fchdir(mount)?;
+            gates::close_gate(*inode)
+        }
+        Action::RequireClean => {
+            fchdir(mount)?;
+            gates::require_clean(*inode)
+        }
     }
 }
 

@@ -51,6 +51,7 @@
 //! | `settling` | what the kernel has definitely applied |
 //! | `pages`, `ends`, `sizes` | the pages and the size of a file |
 //! | `changes` | the changes through this mount |
+//! | `gates` | the writes through the pages |
 //! | `revocations` | the tokens that this node gives up |
 //! | `naming`, `owners` | the cached names and owners |
 //! | `saved` | what the next daemon needs |
@@ -61,6 +62,7 @@
 mod answers;
 mod changes;
 mod ends;
+pub(crate) mod gates;
 mod inode;
 mod lookups;
 pub(crate) mod naming;
@@ -83,7 +85,7 @@ use parking_lot::Mutex;
 pub(crate) use revocations::{Forgotten, Revocation};
 pub(crate) use settling::{NextStep, Probed};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -156,6 +158,9 @@ pub(crate) struct KernelCache {
     asking: AtomicUsize,
     /// Signals the end of a probe.
     answered: Notify,
+    /// Whether any file has ever had a gate. This lets most requests skip a lock.
+    has_gates: AtomicBool,
+    gate_moved: Notify,
     pub(super) mount_state: Arc<MountState>,
 }
 
@@ -170,6 +175,8 @@ impl KernelCache {
             moments: AtomicU64::new(1),
             asking: AtomicUsize::new(0),
             answered: Notify::new(),
+            has_gates: AtomicBool::new(false),
+            gate_moved: Notify::new(),
         }
     }
 

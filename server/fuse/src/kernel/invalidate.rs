@@ -739,7 +739,9 @@ impl Lane {
                     let _ = done.send(());
                 }
                 Job::Launder(ino, done) => {
+                    self.cache.expect_drop(ino, 0);
                     let _ = self.device.purge_pages(ino);
+                    self.cache.expect_drop(ino, 0);
                     let _ = done.send(());
                 }
                 Job::Greet(done) => {

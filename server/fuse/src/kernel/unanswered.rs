@@ -16,6 +16,7 @@ use sld::locks::{LockRange, LockSpace};
 
 const FUSE_GETATTR: u32 = 3;
 const FUSE_OPEN: u32 = 14;
+const FUSE_GETXATTR: u32 = 22;
 const FUSE_SETLK: u32 = 32;
 const FUSE_SETLKW: u32 = 33;
 const FUSE_INTERRUPT: u32 = 36;
@@ -97,6 +98,17 @@ impl Unanswered {
     pub(crate) fn open(request: &Request, node: INodeNo, flags: OpenFlags) -> Unanswered {
         let arguments = [pair(flags.0.cast_unsigned(), 0), 0, 0, 0, 0, 0];
         Unanswered::of(FUSE_OPEN, request, node, arguments)
+    }
+
+    /// The question for the length of an attribute with a short name, which can announce a write.
+    pub(crate) fn announcement(request: &Request, node: INodeNo, name: &[u8]) -> Unanswered {
+        let mut arguments = [0; 6];
+        for (word, letters) in arguments[1..].iter_mut().zip(name.chunks(8)) {
+            let mut bytes = [0; 8];
+            bytes[..letters.len()].copy_from_slice(letters);
+            *word = u64::from_ne_bytes(bytes);
+        }
+        Unanswered::of(FUSE_GETXATTR, request, node, arguments)
     }
 
     /// A request that waits for a lock. Without `waits`, it can still wait for its turn.

@@ -96,11 +96,21 @@ impl Mappings {
         }
     }
 
+    /// Whether an `mmap` can drop all pages of a file.
+    pub(crate) fn has_direct_handle(&self, node: u64) -> bool {
+        // The bit of a gate is the highest one, so these handles come first.
+        let mappable = self.mappable.lock();
+        let first = mappable
+            .get(&node)
+            .and_then(|file| file.handles.keys().next());
+        first.is_some_and(|handle| handles::maps_past_pages(FileHandle(*handle)))
+    }
+
     /// When the newest handle was opened that allows shared mappings, of those up to a time.
     pub(crate) fn last_open(&self, node: u64, until: Instant) -> Option<Instant> {
         let mappable = self.mappable.lock();
-        let mut times = mappable.get(&node)?.handles.values().rev();
-        times.find(|opened| **opened <= until).copied()
+        let times = mappable.get(&node)?.handles.values();
+        times.filter(|opened| **opened <= until).max().copied()
     }
 
     /// See [`sld::FileUse::opened_in`].

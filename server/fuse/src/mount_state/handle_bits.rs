@@ -18,6 +18,8 @@ pub(crate) const BITS: u32 = 4;
 pub(crate) const LOCKABLE_DIRECTORY: u64 = 1 << 62;
 /// The bit that marks such a handle of the file system's root.
 pub(crate) const LOCKABLE_ROOT: u64 = 1 << 61;
+/// The bit that marks a handle which writes through the kernel's pages, behind a gate.
+pub(crate) const GATED: u64 = 1 << 60;
 
 /// Whether a handle of a directory has a number, and a record like that of a file.
 pub(crate) fn is_lockable_directory(handle: FileHandle) -> bool {
@@ -31,7 +33,17 @@ pub(crate) fn is_direct(handle: FileHandle) -> bool {
 
 /// Handles are numbered in the order in which they were opened.
 pub(crate) fn number(handle: FileHandle) -> u64 {
-    handle.0 >> BITS
+    (handle.0 & !GATED) >> BITS
+}
+
+/// Whether a file's handle writes through the kernel's pages, behind a gate.
+pub(crate) fn is_gated(handle: FileHandle) -> bool {
+    handle.0 & GATED != 0
+}
+
+/// Whether an `mmap` through a handle may drop all pages of its file.
+pub(crate) fn maps_past_pages(handle: FileHandle) -> bool {
+    reads_and_writes(handle) && !is_gated(handle)
 }
 
 /// Whether a handle was opened for reading.

@@ -159,6 +159,7 @@ impl Paused {
         let paused = Paused(mount);
         let quiescer = paused.0.quiescer();
         quiescer.is_wanted_shut.store(true, SeqCst);
+        paused.0.context().close_all_gates().await;
 
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)

@@ -252,6 +252,9 @@ impl Context {
                 self.cache.add_writer(node, None);
                 self.followed.add(node, sld::NodeSet::ALL);
             }
+            if handles::is_gated(handle) {
+                self.inherit_gate(node, handle);
+            }
         }
         self.mappings.restore_watched(facts, &self.cache);
     }

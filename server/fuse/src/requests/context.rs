@@ -7,6 +7,7 @@ use super::attributes::owner_notices::OwnerNotices;
 use super::border::Border;
 use super::data::direct_writes::Purger;
 use super::data::file_ends::FileEnds;
+use super::gates::Gates;
 use super::locks::directories::Directories;
 use super::locks::limit::LockLimit;
 use super::names::moved_directories::Displaced;
@@ -30,6 +31,7 @@ use crate::handles::Handles;
 use crate::helper::Helper;
 use crate::kernel::Lifetime;
 use crate::kernel::background::Background;
+use crate::kernel::cached::gates::PageRoute;
 use crate::kernel::cached::{Changing, Data, KernelCache};
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::missing_names::Trials;
@@ -90,6 +92,7 @@ pub(crate) struct Mount {
     pub(crate) purger: Purger,
     pub(crate) file_ends: FileEnds,
     pub(crate) helper: Helper,
+    pub(crate) gates: Gates,
     pub(crate) tripwires: Tripwires,
     pub(crate) directories: Directories,
     pub(crate) background: Background,
@@ -267,8 +270,9 @@ impl Context {
         ino: u64,
         thread: u32,
         append: Option<u64>,
+        route: PageRoute,
     ) -> Option<Changing<'_>> {
-        let begun = self.cache.change(ino, thread, append);
+        let begun = self.cache.change(ino, thread, append, route);
         self.handles.users.allow_change(ino);
 
         let begun = begun?;

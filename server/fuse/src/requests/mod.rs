@@ -10,6 +10,7 @@
 //! | `data/` | OPEN, READ, WRITE, FALLOCATE, COPY_FILE_RANGE, FSYNC, FLUSH, RELEASE |
 //! | `locks/` | GETLK, SETLK, `flock` |
 //! | `sharing/` | the questions between nodes that have one file open |
+//! | `gates/` | the GETXATTR and the SETATTR around the writes through the page cache |
 //! | `past/` | the reads of snapshots |
 //! | `threads/` | INTERRUPT. It also decides on which thread each request runs. |
 //! | `init`, `unmount` | INIT, DESTROY |
@@ -18,9 +19,9 @@
 //! confines the mount of a file server to its shares.
 //!
 //! Invariants:
-//! - Handles opened for writing bypass the page cache, except for some on older kernels
-//!   (`Context::writes_pages`). The kernel never owns a size, a time or unwritten data, except for
-//!   pages written through a shared mapping.
+//! - Handles opened for writing bypass the page cache, except for those behind a gate. The kernel
+//!   never owns a size, a time or unwritten data, except for pages written through a shared
+//!   mapping.
 //! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the
 //!   kernel cache, so that this can be invalidated.
 
@@ -35,6 +36,7 @@ pub(crate) mod context;
 pub(crate) mod counting;
 pub(crate) mod data;
 mod events;
+pub(crate) mod gates;
 pub(crate) mod handler;
 pub(crate) mod hidden_root;
 mod init;

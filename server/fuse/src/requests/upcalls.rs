@@ -44,6 +44,10 @@ pub(crate) trait MountUpcalls: Send + Sync {
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// Answers the question of another mount. `asker` has its node, unless that is this one.
     fn answer(&self, ino: Ino, question: Question, asker: NodeSet) -> BoxFuture<'_, FileUse>;
+    /// Whether programs can write to a file through this mount's pages.
+    fn has_gate(&self, ino: u64) -> bool;
+    /// Waits until no such write is running, but not for long.
+    fn await_gate(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// The other nodes have declared this one dead. `reset` follows.
     fn was_absent(&self);
     /// All tokens are lost, and the node's lease has already expired.
@@ -125,10 +129,16 @@ impl MountUpcalls for Context {
     }
 
     fn write_back_stores(&self) -> BoxFuture<'_, ()> {
-        let open = self.fs.open_inodes().into_iter();
-        let mut nodes = Vec::from_iter(open.map(|ino| self.identity.node(ino)));
-        nodes.retain(|node| self.may_have_dirty_pages(*node));
-        Box::pin(self.invalidator.launder(nodes))
+        Box::pin(async move {
+            let mut nodes = Vec::new();
+            for ino in self.fs.open_inodes() {
+                let node = self.identity.node(ino);
+                if self.may_have_dirty_pages(node) && !self.has_only_clean_pages(node).await {
+                    nodes.push(node);
+                }
+            }
+            self.invalidator.launder(nodes).await;
+        })
     }
 
     fn refuse_writeback(&self) {
@@ -179,7 +189,7 @@ impl MountUpcalls for Context {
     fn given(&self, ino: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let node = self.identity.node(Ino(ino));
-            if self.may_have_dirty_pages(node) {
+            if self.may_have_dirty_pages(node) && !self.has_only_clean_pages(node).await {
                 self.invalidator.launder(vec![node]).await;
             }
             if self.cache.is_within_reach(node, self.fs.is_open(Ino(ino))) {
@@ -195,6 +205,14 @@ impl MountUpcalls for Context {
         }
     }
 
+    fn has_gate(&self, ino: u64) -> bool {
+        self.cache.gate(ino).is_some()
+    }
+
+    fn await_gate(&self, ino: u64) -> BoxFuture<'_, ()> {
+        Box::pin(self.await_closing(ino))
+    }
+
     fn was_absent(&self) {
         self.note_absence(self.mount_state.epoch());
     }
@@ -203,6 +221,7 @@ impl MountUpcalls for Context {
         // All attributes have expired with the node's lease. Invalidating them now would make the
         // kernel drop replies to requests that have waited for the cluster.
         self.revoke_all(false);
+        self.begin_closing_all();
         self.judge_open_files();
         // This node got no notices of new owners while it was cut off, so it checks all open
         // inodes.

@@ -16,6 +16,7 @@ use crate::requests::attributes::owner_notices::OwnerNotices;
 use crate::requests::context::{Context, Mount, OnLoss};
 use crate::requests::data::direct_writes::Purger;
 use crate::requests::data::file_ends::FileEnds;
+use crate::requests::gates::Gates;
 use crate::requests::locks::directories::Directories;
 use crate::requests::locks::limit::LockLimit;
 use crate::requests::past::AnchoredNodes;
@@ -75,6 +76,7 @@ impl Mounts {
             purger: Purger::new(&invalidator, quiescer.clone()),
             file_ends: FileEnds::new(&invalidator, &quiescer),
             helper: Helper::new(invalidator.device(), &options.mount_state),
+            gates: Gates::new(options.caches_always, options.service_directories),
             tripwires,
             directories: Directories::new(options.mount_state.id().unwrap_or(0)),
             shares_mappings: options.shares_mappings,

@@ -7,6 +7,7 @@ use crate::mount_state::MountState;
 use crate::outlive::EndedMount;
 use crate::requests::border::Border;
 use crate::requests::context::{ConfirmLock, StopDelegations};
+use crate::requests::gates::{CachesAlways, ServiceDirectories};
 use crate::requests::hidden_root::HiddenRoot;
 use crate::requests::sharing::{OnRefusal, SharesMappings};
 use crate::requests::translate::Identity;
@@ -69,6 +70,10 @@ pub struct ServeOptions {
     pub is_service: IsService,
     /// Whether several nodes may store into the mappings of one file at the same time.
     pub shares_mappings: SharesMappings,
+    /// Whether all descriptors that read and write use the page cache.
+    pub caches_always: CachesAlways,
+    /// Where those of services use it in any case.
+    pub service_directories: ServiceDirectories,
     /// The mount calls this to explain why a program gets `EBUSY` or `SIGBUS`.
     pub on_refusal: OnRefusal,
     /// The mount calls this for each record lock that it has got.
@@ -120,6 +125,8 @@ impl Default for ServeOptions {
             is_dirsync: Arc::default(),
             is_service: Arc::new(|_| false),
             shares_mappings: Arc::new(|| false),
+            caches_always: Arc::new(|| false),
+            service_directories: Arc::new(Vec::new),
             on_refusal: Arc::new(drop),
             confirm_lock: Arc::new(|_| Box::pin(std::future::ready(true))),
             stop_delegations: Arc::new(|| true),

@@ -76,6 +76,16 @@ fn describe_mappings(are_shared: bool) -> String {
     text.into()
 }
 
+fn describe_cache(is_always: bool) -> String {
+    let text = if is_always {
+        "uses the page cache for all files that programs open for reading and writing from now on; \
+         programs that append on several nodes must open with O_APPEND"
+    } else {
+        "uses the page cache for reading and writing only where one node has a file to itself"
+    };
+    text.into()
+}
+
 impl SpaceTopic {
     /// Changes a setting of a file system, and waits until the copies have moved accordingly.
     /// Returns a message for the administrator.
@@ -120,6 +130,11 @@ impl SpaceTopic {
                 self.base.require(Level::GUARDS).await?;
                 let set = PoolCommand::ShareMappings(fs, are_shared);
                 (set, describe_mappings(are_shared))
+            }
+            FsSetting::AlwaysCached(is_always) => {
+                self.base.require(Level::GUARDS).await?;
+                let set = PoolCommand::CacheAlways(fs, is_always);
+                (set, describe_cache(is_always))
             }
             FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run, answers).await,
             FsSetting::Events(is_on) => {

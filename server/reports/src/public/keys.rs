@@ -79,7 +79,7 @@ const COPY: PublicKeys = PublicKeys::plain("disk node state reachable stand_in")
 
 const FS: PublicKeys = PublicKeys::plain(
     "name copies formatted size_bytes used_bytes taken_bytes reserved limit_bytes reserve_bytes \
-     spread class structures events shared_mappings portable_inodes",
+     spread class structures events shared_mappings always_cached portable_inodes",
 )
 .with(&[Nested("snapshots", &SNAPSHOTS)]);
 

@@ -143,6 +143,7 @@ pub(super) fn filesystems(config: &Config, facts: &Facts) -> Vec<FsStatus> {
         structures: config.choice_of(*id).structures,
         events: config.event_period(*id).is_on(),
         shared_mappings: config.shared_mappings.contains(id),
+        always_cached: config.always_cached.contains(id),
         portable_inodes: config.numbering_of(*id) == cluster::numbering::Numbering::Portable,
         spread: config.placement.spreads.get(id).cloned(),
         size_bytes: facts

@@ -169,7 +169,14 @@ fn sources_use_the_words_of_the_trade() {
 
             let keeps_descriptors = ["fd", "descriptor"].contains(&before.as_str())
                 || name.starts_with("server/daemon/src/mounts/");
-            if *old != "keeper" || !keeps_descriptors {
+            let has_write_gates = name.starts_with("server/fuse/")
+                || name.starts_with("tests/harness/tests/clusters/semantics/");
+            let is_meant = match *old {
+                "keeper" => keeps_descriptors,
+                "gate" => has_write_gates,
+                _ => false,
+            };
+            if !is_meant {
                 problems.push(format!("{name}:{line}: say {new} instead of {old}"));
             }
         }

@@ -41,6 +41,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "daemon::cold_start::OwnedNote",
     // The sections that follow the configuration, and the end of its copy on a disk.
     "cluster::node::StorePosition",
+    "cluster::Config.always_cached",
     "cluster::Config.background",
     "cluster::Config.classes",
     "cluster::Config.config_space",

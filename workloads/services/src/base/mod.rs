@@ -147,6 +147,20 @@ impl Services {
         services
     }
 
+    /// The directories of the services that this node runs, from the root of a file system.
+    pub fn own_directories(&self, fs: cluster::FsId) -> Vec<std::path::PathBuf> {
+        let Some(world) = self.world.borrow().clone() else {
+            return Vec::new();
+        };
+
+        let groups = self.groups.borrow();
+        let services = world.catalog.services.iter();
+        let own = services.filter(|service| groups.contains_key(&service.group));
+        let places = own.flat_map(|service| service.places());
+        let here = places.filter(|(home, _)| *home == fs);
+        Vec::from_iter(here.map(|(_, dir)| dir.to_owned()))
+    }
+
     /// The timings in force now.
     pub(crate) fn timeouts(&self) -> cluster::config::Timeouts {
         self.node.config().timeouts(self.initial_timing)

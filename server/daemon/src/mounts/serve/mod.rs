@@ -290,8 +290,14 @@ impl Mounts {
     ) -> Outcome<ServeOptions> {
         let disk = self.node.sld().disk(fs);
         let view = self.node.cluster().view();
+        let settings = view.clone();
         let supervisors = self.supervisors.clone();
         let topic = self.node.mounts.clone();
+        let services = self.services.clone();
+        let service_directories = move || {
+            let services = services.get().and_then(Weak::upgrade);
+            services.map_or_default(|services| services.own_directories(fs))
+        };
         let options = table::MountOptions::parse(options, true)?.parsed;
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
@@ -308,6 +314,8 @@ impl Mounts {
             pinned,
             is_service: Arc::new(move |group| supervisors.fence(group)),
             shares_mappings: Arc::new(move || view.borrow().config.shared_mappings.contains(&fs)),
+            caches_always: Arc::new(move || settings.borrow().config.always_cached.contains(&fs)),
+            service_directories: Arc::new(service_directories),
             on_refusal: refusals::reporter(&self.node, fs),
             on_sync_trouble: Some(sync_troubles::reporter(&self.node, dir)),
             confirm_lock: Arc::new(move |grant| {

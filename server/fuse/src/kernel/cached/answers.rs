@@ -1,5 +1,6 @@
 //! Records each reply that carries attributes, and decides how long the kernel may cache them.
 
+use super::gates::Gate;
 use super::{Inode, KernelCache, Moment};
 use crate::kernel::hashed_name::HashedName;
 use fs::FileKind;
@@ -99,7 +100,8 @@ impl KernelCache {
         let may_cache = inode.may_cache(answer.version);
         let is_forced =
             answer.how == ReplyKind::Forced || answer.how == ReplyKind::New && was_known;
-        let lifetime = if is_current && may_cache && !is_shut && !is_forced {
+        let is_cacheable = is_current && may_cache && !is_shut && !is_forced && !ttl.is_zero();
+        let lifetime = if is_cacheable && inode.gate_mut().is_none_or(Gate::grant_lifetime) {
             ttl
         } else {
             Duration::ZERO

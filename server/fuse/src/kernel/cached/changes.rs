@@ -2,6 +2,7 @@
 //!
 //! Excludes: the changes of other nodes (`revocations`).
 
+use super::gates::PageRoute;
 use super::{Forgotten, Inode, KernelCache, NO_THREAD, Reach, Revocation};
 use crate::kernel::replies::RepliesInFlight;
 use std::mem::take;
@@ -29,6 +30,7 @@ pub(crate) struct Changing<'a> {
     thread: u32,
     /// `None` until the change is applied.
     reach: Option<Reach>,
+    route: PageRoute,
 }
 
 impl Changing<'_> {
@@ -76,6 +78,14 @@ impl Drop for Changing<'_> {
             // The kernel does not hear of a part that was applied, or nothing shows when it does.
             inode.set_confirmed(None);
         }
+        // A write that fails says itself what has become of its pages.
+        let has_failed = self.reach.is_none() && self.route == PageRoute::Beside;
+        let route = if has_failed {
+            PageRoute::Past
+        } else {
+            self.route
+        };
+        self.cache.pass_gate(inode, route);
         if let Some(replies) = inode.replies_mut() {
             replies.end_change(self.thread, self.reach.unwrap_or_default());
         }
@@ -90,11 +100,13 @@ impl KernelCache {
         ino: u64,
         thread: u32,
         append: Option<u64>,
+        route: PageRoute,
     ) -> Option<BegunChange<'_>> {
         let mut shard = self.shard(ino).lock();
         let inode = shard.get_mut(&ino)?;
 
         inode.processed(thread);
+        self.pass_gate(inode, route);
         let settled = inode.settled;
         let replies = &mut inode.rest().replies;
         replies.begin_change();
@@ -108,6 +120,7 @@ impl KernelCache {
             ino,
             thread,
             reach: None,
+            route,
         };
         Some(BegunChange {
             guard,

@@ -52,7 +52,7 @@ impl KernelCache {
         }
 
         inode.processed(thread);
-        if !inode.is_doubtful(sent) {
+        if inode.follows() || !inode.is_doubtful(sent) {
             return false;
         }
         // So a READ that is under way checks the size itself. And a GETATTR waits for a probe,

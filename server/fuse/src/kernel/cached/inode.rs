@@ -2,6 +2,7 @@
 //!
 //! Excludes: the locks, and the order of calls (the other parts of `cached`).
 
+use super::gates::{Dropper, Gate};
 use super::sizes::Sizes;
 use super::{Answer, Data, Forgotten, NO_THREAD, ReplyKind, Revocation, Stamp, UNKNOWN_VERSION};
 use crate::kernel::hashed_name::HashedName;
@@ -70,6 +71,8 @@ pub(super) struct Rest {
     /// having it open (as its working directory, or by `O_PATH`), and ask for them.
     pub(super) last_attributes: Option<Box<Attributes>>,
     pub(super) sizes: Option<Sizes>,
+    pub(super) gate: Option<Box<Gate>>,
+    pub(super) dropper: Option<Dropper>,
     /// The kernel has received the file under several names, and may still cache them all.
     pub(super) has_other_names: bool,
 }
@@ -83,6 +86,8 @@ impl Rest {
             looking,
             last_attributes,
             sizes,
+            gate,
+            dropper,
             has_other_names,
         } = self;
         reowned_at.is_none()
@@ -91,6 +96,8 @@ impl Rest {
             && *looking == 0
             && last_attributes.is_none()
             && sizes.is_none()
+            && gate.is_none()
+            && dropper.is_none()
             && !has_other_names
     }
 }
@@ -112,9 +119,10 @@ impl Inode {
         self.rest.as_mut()?.sizes.as_mut()
     }
 
-    /// The oldest data version that the kernel's pages may hold; `None` if it has no pages.
+    /// The oldest data version that the kernel's pages may hold; `None` if it has no pages, or if
+    /// they follow all changes.
     pub(super) fn pages(&self) -> Option<u64> {
-        self.has_pages.then_some(self.pages)
+        (self.has_pages && !self.follows()).then_some(self.pages)
     }
 
     pub(super) fn set_pages(&mut self, pages: Option<u64>) {
@@ -172,6 +180,7 @@ impl Inode {
         }
         let Some(rest) = &mut self.rest else { return };
         let done = rest.replies.processed(thread);
+        rest.dropper.take_if(|dropper| dropper.thread == thread);
         self.settled |= done.settled;
         self.spoil(done.spoiled);
         self.tidy();
@@ -183,6 +192,8 @@ impl Inode {
         if let Some(sizes) = self.sizes_mut() {
             sizes.zeros.begin_purge(is_only_one);
         }
+        self.note_drop();
+        self.stop_following();
         self.set_pages(None);
         self.wants_pages = false;
         self.purging = self.purging.saturating_add(1);
@@ -199,6 +210,7 @@ impl Inode {
     pub(super) fn spoil(&mut self, spoiled: bool) {
         if spoiled {
             self.pages = UNKNOWN_VERSION;
+            self.stop_following();
         }
     }
 
@@ -220,6 +232,7 @@ impl Inode {
     /// look-ups of the old one, so their count stays.
     pub(super) fn begin_generation(&mut self, answer: Answer) {
         self.generation = answer.generation;
+        self.stop_following();
         self.found = HashedName::default();
         if let Some(rest) = &mut self.rest {
             rest.last_attributes = None;
@@ -251,6 +264,7 @@ impl Inode {
     /// Marks the kernel's attributes as possibly outdated.
     pub(super) fn unsettle(&mut self, number: u64) {
         self.settled = false;
+        self.stop_following();
         self.outdate_replies(number);
     }
 
@@ -274,6 +288,9 @@ impl Inode {
             pages: self.has_pages,
             revocation: Revocation(number),
         };
+        if let Some(gate) = self.gate_mut() {
+            gate.revoke(number);
+        }
         self.is_private = false;
         self.sent = NO_THREAD;
         self.unsettle(number);

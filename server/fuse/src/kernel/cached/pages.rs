@@ -2,6 +2,7 @@
 //!
 //! Excludes: the purge itself (`kernel::invalidate`).
 
+use super::gates::Gate;
 use super::{Inode, KernelCache, Moment, Revocation, UNKNOWN_VERSION};
 use crate::kernel::replies::RepliesInFlight;
 use std::sync::atomic::Ordering;
@@ -43,7 +44,16 @@ impl KernelCache {
         };
         if let Some(inode) = shard.get_mut(&ino) {
             inode.processed(thread);
-            let oldest = inode.pages().map_or(version, |old| old.min(version));
+            let is_older = |since| version < since || version == UNKNOWN_VERSION;
+            if inode.follows_since().is_some_and(is_older) {
+                inode.stop_following();
+            }
+
+            let oldest = match inode.pages() {
+                Some(old) => old.min(version),
+                None if inode.follows() => inode.pages.max(version),
+                None => version,
+            };
             inode.set_pages(Some(oldest));
             self.note(ino, inode);
         }
@@ -87,14 +97,29 @@ impl KernelCache {
 
     /// Whether the kernel may keep its pages when a thread opens a file with data of this version.
     /// If not, the kernel drops them. Other programs that have the file open may read them until
-    /// then, so they still count as cached.
+    /// then, so they still count as cached. Behind a gate, such a drop could meet a write.
     pub(crate) fn keeps_pages(&self, ino: u64, thread: u32, version: u64) -> bool {
         let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else {
             return false;
         };
         inode.processed(thread);
-        !inode.has_other_pages(version)
+        let keeps = !inode.has_other_pages(version) || inode.gate().is_some();
+        if !keeps {
+            inode.note_dropper(thread);
+        }
+        keeps
+    }
+
+    /// Call this before the reply to an open that must drop a file's pages. No write can meet that
+    /// drop, unless a further handle comes.
+    pub(crate) fn drop_pages_at_open(&self, ino: u64, thread: u32) {
+        if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
+            inode.note_dropper(thread);
+            if inode.gate().is_some_and(Gate::has_several_handles) {
+                inode.note_drop();
+            }
+        }
     }
 
     /// The kernel's pages must be purged before anything relies on them.

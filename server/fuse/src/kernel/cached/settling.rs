@@ -53,7 +53,7 @@ impl KernelCache {
         };
         inode.processed(thread);
         let lacks_data = inode.is_doubtful(sent) || inode.has_other_pages(sent.version);
-        lacks_data || shard.widened.contains(&ino)
+        lacks_data && !inode.follows() || shard.widened.contains(&ino)
     }
 
     /// Call this before the forced reply to a request that has left a file's data alone. If the
@@ -126,6 +126,9 @@ impl KernelCache {
         inode.processed(thread);
         inode.settled |= settles;
         if settles {
+            if let Some(gate) = inode.gate_mut() {
+                gate.confirm_time(thread);
+            }
             shard.widened.remove(&ino);
         }
         inode.set_confirmed(Some(version));

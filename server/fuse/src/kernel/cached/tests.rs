@@ -1,5 +1,6 @@
 //! Tests of what the kernel may cache.
 
+use super::gates::PageRoute;
 use super::pages::{ASKS_AGAIN, BUSY};
 use super::*;
 use crate::kernel::hashed_name::HashedName;
@@ -238,7 +239,10 @@ fn a_link_confirms_only_followed_changes() {
     let linked = |writer, is_revoked| {
         let cache = KernelCache::new(Arc::default());
         cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-        let mut changing = cache.change(7, writer, None).expect("it is known").guard;
+        let mut changing = cache
+            .change(7, writer, None, PageRoute::Past)
+            .expect("it is known")
+            .guard;
         changing.reach(Reach::default());
         drop(changing);
         if is_revoked {
@@ -424,7 +428,10 @@ fn a_widened_mode_is_cacheable_but_doubtful() {
 async fn changes_wait_for_a_running_probe() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    let mut changing = cache.change(7, 2, None).expect("it is known").guard;
+    let mut changing = cache
+        .change(7, 2, None, PageRoute::Past)
+        .expect("it is known")
+        .guard;
     assert!(
         !cache.doubt(7, 1, data(1)),
         "the change may follow this reply"
@@ -456,7 +463,7 @@ async fn changes_wait_for_a_running_probe() {
 
     // The same is true if the thread has exited.
     cache
-        .change(7, 2, None)
+        .change(7, 2, None, PageRoute::Past)
         .expect("it is known")
         .guard
         .reach(Reach {
@@ -472,7 +479,12 @@ async fn changes_wait_for_a_running_probe() {
 #[test]
 fn a_read_waits_after_a_remote_truncation() {
     let cache = KernelCache::new(Arc::default());
-    let append = || cache.change(7, 2, Some(15)).expect("it is known").guard;
+    let append = || {
+        cache
+            .change(7, 2, Some(15), PageRoute::Past)
+            .expect("it is known")
+            .guard
+    };
     let doubtful = || cache.doubt(7, 1, data(1));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
 
@@ -499,7 +511,10 @@ fn a_read_waits_after_a_remote_truncation() {
 fn kernel_zeroing_can_hide_remote_writes() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    let mut changing = cache.change(7, 2, None).expect("it is known").guard;
+    let mut changing = cache
+        .change(7, 2, None, PageRoute::Past)
+        .expect("it is known")
+        .guard;
     changing.reach(Reach {
         end: 0,
         zeros: true,
@@ -607,7 +622,9 @@ fn processed_replies_clear_pending_changes() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     let ask = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
-    let changing = cache.change(7, 2, None).expect("it is known");
+    let changing = cache
+        .change(7, 2, None, PageRoute::Past)
+        .expect("it is known");
     assert!(
         changing.must_invalidate,
         "the cached attributes are about to become outdated"
@@ -615,7 +632,7 @@ fn processed_replies_clear_pending_changes() {
     assert_eq!(ask(1), Duration::ZERO);
     assert!(
         !cache
-            .change(7, 3, None)
+            .change(7, 3, None, PageRoute::Past)
             .expect("it is known")
             .must_invalidate
     );

@@ -138,6 +138,7 @@ impl Context {
             return found.map_err(|error| self.past_errno(ino, handle, &error));
         }
 
+        self.await_siblings(ino.0).await;
         let _asking = self.cache.ask();
         let found = self.fs.attributes(self.ino(ino));
         let mut attributes = match unless_impatient(thread, is_root, found).await? {
@@ -173,6 +174,7 @@ impl Context {
             Some(_) if is_ours => occasion.may_cache = false,
             Some(sent) => {
                 let for_read = handle.is_some();
+                self.keep_pages(ino.0, thread, sent, !for_read).await;
                 let is_renewed = self.renew_if_doubtful(thread, ino, sent, for_read).await;
                 if !is_renewed && for_read {
                     // The last resort is an mtime that the kernel cannot have: it purges the pages,
@@ -180,6 +182,7 @@ impl Context {
                     // asked for, and with a lifetime of zero the kernel does not rely on them.
                     attributes.mtime = translate::another_time(attributes.mtime);
                     occasion.may_cache = false;
+                    occasion.purges = true;
                 }
             }
             // Our own threads use no name, and a thread at the name barrier may wait for them.

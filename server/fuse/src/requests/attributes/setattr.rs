@@ -1,6 +1,8 @@
 //! Answers SETATTR: `chmod`, `chown`, `utimes` and `truncate`.
 
 use crate::caller::{Recognition, Rights, Thread, permissions};
+use crate::helper;
+use crate::kernel::cached::gates::PageRoute;
 use crate::kernel::cached::{Moment, Reach, ReplyKind};
 use crate::loss_guard::Source;
 use crate::requests::border::{Use, check_border};
@@ -81,6 +83,10 @@ impl Fuse {
         kills_set_ids: bool,
         reply: ReplyAttr,
     ) {
+        if helper::closes_gate(&changes) {
+            return self.close_gate(request, ino, reply);
+        }
+
         let SetAttr { uid, gid, size, .. } = changes;
         let SetAttr { atime, mtime, .. } = changes;
         let mode = changes.mode.map(translate::permissions);
@@ -180,7 +186,7 @@ impl Context {
         }
 
         let changing = if sets_size {
-            self.change(ino.0, thread.0, None)
+            self.change(ino.0, thread.0, None, PageRoute::Past)
         } else {
             None
         };
@@ -204,10 +210,8 @@ impl Context {
 
         let before = self.mappings.revocations();
         let is_empty = change == SetAttributes::default();
-        let mut result = self
-            .fs
-            .set_attributes_with(node, change, terms, &permit)
-            .await;
+        let setting = self.fs.set_attributes_with(node, change, terms, &permit);
+        let mut result = self.between_writes(ino.0, setting).await;
         if is_empty && result == Err(FsError::NotPermitted) && !thread.chowns().await {
             // The kernel asks this before a write by any user. The write itself clears the bits.
             result = self.fs.attributes(node).await;
@@ -314,12 +318,14 @@ impl Context {
             }
             drop(notice_ends);
         });
-        let _ = sent.await;
-
-        // Otherwise the program's next file would send a second notice.
-        if let Some(ahead) = ahead {
-            let _ = ahead.await;
-        }
+        let waiting = async {
+            let _ = sent.await;
+            // Otherwise the program's next file would send a second notice.
+            if let Some(ahead) = ahead {
+                let _ = ahead.await;
+            }
+        };
+        self.lending_token(ino.0, waiting).await;
     }
 
     /// Answers SETATTR.

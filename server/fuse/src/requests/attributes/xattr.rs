@@ -1,10 +1,13 @@
 //! Answers the requests for extended attributes, which include the access control lists (ACLs).
 
 use crate::caller::{Thread, permissions};
+use crate::kernel::cached::gates::PageRoute;
 use crate::kernel::cached::{Changing, Reach};
 use crate::kernel::snapshot_nodes::is_snapshot_dir;
+use crate::kernel::unanswered::Unanswered;
 use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
+use crate::requests::gates::CAPABILITY;
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{errno, is_file};
@@ -55,8 +58,15 @@ impl Fuse {
         let name = name.as_bytes().to_vec();
         let is_live = !self.context.is_past(ino);
         let is_live_acl = is_live && is_acl(&name);
+        let may_announce = size == 0 && name == CAPABILITY && self.context.has_gate(ino.0);
+        let announcement = may_announce.then(|| Unanswered::announcement(request, ino, &name));
         operation!(self, request, GETXATTR, |cx, start, thread| {
             check_border!(cx, Use::Reads(ino), reply);
+            if let Some(announcement) = &announcement {
+                // The box keeps the futures of all other requests small.
+                Box::pin(cx.open_gate(announcement, ino.0, thread)).await;
+            }
+
             let mut began = start;
             let value = loop {
                 let value = cx
@@ -185,7 +195,7 @@ impl Context {
     /// changes the mode, which the reply does not carry: call `finish_acl_change` after the change.
     fn begin_acl_change(&self, name: &[u8], ino: INodeNo, thread: u32) -> Option<Changing<'_>> {
         if is_acl(name) {
-            self.change(ino.0, thread, None)
+            self.change(ino.0, thread, None, PageRoute::Beside)
         } else {
             None
         }

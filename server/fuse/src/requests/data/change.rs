@@ -4,6 +4,7 @@ use super::direct_writes::DirectWrite;
 use crate::caller::{Rights, permissions};
 use crate::handles;
 use crate::kernel::cached::Reach;
+use crate::kernel::cached::gates::PageRoute;
 use crate::loss_guard::Source;
 use crate::requests::context::Context;
 use fs::FsError;
@@ -47,6 +48,9 @@ pub(crate) struct Change<'a> {
     pub(crate) bypass: Option<OpenFlags>,
     /// The write, if the daemon has to purge its pages.
     pub(crate) direct: Option<&'a DirectWrite<'a>>,
+    pub(crate) route: PageRoute,
+    /// For a buffered write that the kernel may have split after this request: its length.
+    pub(crate) first_half: Option<u64>,
 }
 
 impl<'a> Change<'a> {
@@ -73,6 +77,8 @@ impl<'a> Change<'a> {
             durability,
             bypass: None,
             direct: None,
+            route: PageRoute::Past,
+            first_half: None,
         }
     }
 }
@@ -94,11 +100,9 @@ impl Context {
             target,
             source,
             set_ids,
-            append,
             is_writeback,
             durability,
-            bypass,
-            direct,
+            ..
         } = change;
         let (ino, handle) = target;
 
@@ -122,7 +126,7 @@ impl Context {
             Source::Synchronous(caller.thread)
         };
 
-        let mut changing = self.change(ino.0, caller.thread.0, append);
+        let mut changing = self.change(ino.0, caller.thread.0, change.append, change.route);
         let result = async {
             self.stamp(ino).await;
             self.check_loss_guard(author, self.ino(ino), true).await?;
@@ -130,7 +134,7 @@ impl Context {
                 return Err(FsError::Refused);
             }
 
-            let (value, reach) = body(terms).await?;
+            let (value, reach) = self.between_writes(ino.0, body(terms)).await?;
             if let Some(changing) = &mut changing {
                 changing.reach(reach);
             }
@@ -142,11 +146,7 @@ impl Context {
                 self.show_change_to_sync().await;
             }
             if self.cache.sizes(ino.0, |sizes| sizes.raise(reach.end)) == Some(true) {
-                let file = self.ino(ino);
-                match bypass {
-                    Some(flags) => self.push_direct_size(file, caller.thread, flags).await,
-                    None => self.push_size(file).await,
-                }
+                self.push_raised_size(&change).await;
             }
             Ok(value)
         };
@@ -163,7 +163,7 @@ impl Context {
                 result.map_err(|error| self.note_failed_writeback(self.ino(ino), handle, error));
         }
 
-        if let Some(direct) = direct {
+        if let Some(direct) = change.direct {
             direct.finish().await;
         }
         // A probe can itself cause a write-back, and would wait for this reply.
@@ -171,5 +171,15 @@ impl Context {
             changing.finish().await;
         }
         result
+    }
+
+    async fn push_raised_size(&self, change: &Change<'_>) {
+        let file = self.ino(change.target.0);
+        let thread = change.caller.thread;
+        match (change.bypass, change.first_half) {
+            (Some(flags), _) => self.push_direct_size(file, thread, flags).await,
+            (None, Some(length)) => self.push_size_of_half(file, thread, length).await,
+            (None, None) => self.push_size(file).await,
+        }
     }
 }

@@ -57,6 +57,7 @@ impl Fuse {
             |cx, start, thread| {
                 cx.loss_guard.released(ino.0, handle);
                 if handles::is_direct(handle) {
+                    cx.leave_gate(ino.0, handle);
                     cx.cache.remove_writer(ino.0, handle);
                     cx.unfollow_if_unwritten(ino.0);
                 }
@@ -124,6 +125,7 @@ impl Context {
     /// Closes a file for which no request will come. The caller has claimed its handle.
     pub(crate) fn close_unasked(&self, node: u64, handle: FileHandle) {
         if handles::is_direct(handle) {
+            self.leave_gate(node, handle);
             self.cache.remove_writer(node, handle);
             self.unfollow_if_unwritten(node);
         }

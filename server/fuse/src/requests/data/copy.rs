@@ -47,6 +47,10 @@ impl Fuse {
                 return reply.error(Errno::EXDEV);
             }
 
+            if from != to {
+                cx.await_cached_writes(from.0).await;
+            }
+
             let change = Change::of(&caller, (to, to_handle), Some((from, from_handle)));
             let source = (cx.ino(from), from_offset);
             let target = (cx.ino(to), to_offset);

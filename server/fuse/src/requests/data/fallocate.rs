@@ -2,6 +2,7 @@
 
 use super::change::{Change, Durability};
 use crate::kernel::cached::Reach;
+use crate::kernel::cached::gates::PageRoute;
 use crate::requests::border::{Use, check_border};
 use crate::requests::handler::{Fuse, empty};
 use crate::requests::threads::drive::{OnKill, operation};
@@ -33,6 +34,9 @@ impl Fuse {
             };
 
             let mut change = Change::of(&caller, (ino, handle), None);
+            if what == Allocate::Reserve {
+                change.route = PageRoute::Beside;
+            }
             // NFS counts a reservation and a punched hole among the changes of attributes.
             if cx.syncs_metadata_of(caller.thread).await {
                 change.durability = Durability::All;

@@ -149,6 +149,7 @@ impl Context {
     pub(crate) fn stamp_with(&self, before: Revocations, found: &Attributes) {
         self.loss_guard.stamp(found.ino, found.ctime);
         self.mappings.compare(before, found);
+        self.cache.note_version(found.ino.0, found.data_version);
     }
 
     /// Call this before the kernel gets pages into which programs may store.
@@ -177,6 +178,10 @@ impl Context {
         if !self.mappings.has_twins(ino.0) && !self.may_have_dirty_pages(ino.0) {
             return;
         }
+        if self.has_only_clean_pages(ino.0).await {
+            return;
+        }
+
         let attributes = self.fs.attributes(self.ino(ino)).await;
         if let Some(sent) = attributes.ok().as_ref().and_then(Self::data) {
             self.cache.outdate_pages(ino.0);

@@ -8,6 +8,7 @@ use crate::caller::{Actor, NfsServer, Thread};
 use crate::kernel::unanswered::Unanswered;
 use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
+use crate::requests::gates::Entrance;
 use crate::requests::handler::Fuse;
 use crate::requests::metadata::MetadataChange;
 use crate::requests::names::publish;
@@ -93,10 +94,17 @@ impl Fuse {
             };
             match cx.open_beside_others(opener, file).await {
                 Ok((attributes, _admission)) => {
+                    let unclaimed = cx.unclaimed(file);
                     if flags.0 & FOR_EXEC != 0 {
                         cx.keep_echoes_from_program(file).await;
                     }
-                    let (handle, flags) = cx.opened(thread, &actor, &attributes, flags);
+                    let entrance = match cx.entrance_of_opened(&actor, &attributes, flags).await {
+                        Ok(entrance) => entrance,
+                        Err(error) => return reply.error(errno(&error)),
+                    };
+                    unclaimed.claim();
+                    let (handle, flags) =
+                        cx.opened(Some(thread), &actor, &attributes, flags, entrance);
                     reply.opened(handle, flags);
                 }
                 Err(error) => reply.error(errno(&error)),
@@ -158,19 +166,26 @@ impl Context {
         Ok(())
     }
 
-    /// Prepares the reply about a file that a thread has opened.
+    /// Prepares the reply about an open file. `opener` is the thread of an OPEN. That of a CREATE
+    /// has yet to process the attributes in the same reply.
     pub(crate) fn opened(
         &self,
-        thread: u32,
+        opener: Option<u32>,
         actor: &Actor,
         attributes: &Attributes,
         flags: OpenFlags,
+        entrance: Entrance,
     ) -> (FileHandle, FopenFlags) {
         let node = self.identity.node(attributes.ino);
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
         // The earlier pages have no twins, and `mmap` keeps them if the handle uses the cache.
-        let needs_twins = self.writes_pages(flags) && !self.mappings.may_be_mapped(node);
-        let handle = self.handles.open(node, writes, flags.0);
+        let writes_pages = !matches!(entrance, Entrance::Direct);
+        let needs_twins =
+            writes_pages && !self.mappings.may_be_mapped(node) && self.cache.may_map_pages(node);
+        let handle = match entrance {
+            Entrance::Gate(_) => self.handles.open_gated(node, flags.0),
+            Entrance::Direct | Entrance::Ungated => self.handles.open(node, writes, flags.0),
+        };
         self.mappings
             .opened(node, handle, || self.epoch_of_questions());
         if flags.0 & FOR_EXEC != 0 {
@@ -188,15 +203,22 @@ impl Context {
         let avoids_pages =
             || self.loss_guard.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
         let direct = if writes {
-            !self.writes_pages(flags)
+            !writes_pages
         } else {
             avoids_pages()
         };
+        if let Entrance::Gate(pin) = entrance {
+            self.join_gate(attributes, handle, pin, opener.is_none());
+        }
+
+        // Thread 0 stands for none.
+        let thread = opener.unwrap_or(0);
         let mut flags = FopenFlags::empty();
-        if self
+        if needs_twins {
+            self.cache.drop_pages_at_open(node, thread);
+        } else if self
             .cache
             .keeps_pages(node, thread, attributes.data_version)
-            && !needs_twins
         {
             flags |= FopenFlags::FOPEN_KEEP_CACHE;
         }
@@ -213,15 +235,5 @@ impl Context {
             flags |= FopenFlags::FOPEN_NOFLUSH;
         }
         (handle, flags)
-    }
-
-    /// Whether writes through an open file go through the page cache. Normally they bypass it, but
-    /// on older kernels programs could not map the file then. A program that appends or asks for
-    /// direct I/O maps nothing, and needs the exact end or bytes.
-    pub(crate) fn writes_pages(&self, flags: OpenFlags) -> bool {
-        let others = nix::libc::O_APPEND | nix::libc::O_DIRECT;
-        !self.maps_direct.load(Ordering::Relaxed)
-            && flags.acc_mode() == OpenAccMode::O_RDWR
-            && flags.0 & others == 0
     }
 }

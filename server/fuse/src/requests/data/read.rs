@@ -45,6 +45,7 @@ impl Fuse {
                     cx.read_pages(start, reader, ino, handle, offset, size)
                         .await
                 } else {
+                    cx.await_cached_writes(ino.0).await;
                     cx.read_data(ino, handle, offset, size, 0).await
                 };
 
@@ -126,6 +127,13 @@ impl Context {
         }
 
         let fill = self.begin_page_fill(ino, handle, thread, size).await;
+        let may_miss_write = !self.await_dropped_write(ino.0).await;
+        let record = |version| {
+            // The version 0 stands for any data.
+            let version = if may_miss_write { 0 } else { version };
+            self.cache.record_pages(start, ino.0, thread.0, version);
+        };
+
         let mut attempts = ShortRead::default();
         loop {
             let data = self.read_data(ino, handle, offset, size, size).await?;
@@ -136,7 +144,7 @@ impl Context {
                 return Err(FsError::Refused);
             }
 
-            self.cache.record_pages(start, ino.0, thread.0, version);
+            record(version);
             let read = Data {
                 version,
                 size: offset + data.len(),
@@ -152,8 +160,7 @@ impl Context {
             let earlier = Box::pin(self.earlier_data(ino.0, offset, data, &mut attempts));
             if let Some(data) = earlier.await {
                 // A purge may have begun since that attempt, and has cleared its record.
-                self.cache
-                    .record_pages(start, ino.0, thread.0, data.version());
+                record(data.version());
                 self.finish_page_fill(fill, offset, &data);
                 return Ok(data);
             }

@@ -7,6 +7,7 @@ use super::direct_writes::DirectWrite;
 use crate::activity;
 use crate::caller::{Rights, WriteCall};
 use crate::kernel::cached::Reach;
+use crate::kernel::cached::gates::PageRoute;
 use crate::kernel::cached::sizes::{AppendCheck, Sizes};
 use crate::mappings::Began;
 use crate::requests::border::{Use, check_border};
@@ -17,7 +18,8 @@ use crate::requests::threads::drive::{OnKill, operation};
 use fs::ops::data::{At, Payload, Terms};
 use fs::{Attributes, FsError, meters};
 use fuser::{FileHandle, INodeNo, LockOwner, OpenFlags, ReplyWrite, Request, WriteFlags};
-use nix::libc::{O_APPEND, O_DSYNC, O_SYNC};
+use nix::libc::{O_APPEND, O_DIRECT, O_DSYNC, O_SYNC};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// How the data of a WRITE has reached the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +142,57 @@ impl Write {
             durability: self.durability(),
             bypass: (self.kind == WriteKind::Direct).then_some(self.open_flags),
             direct,
+            route: match self.kind {
+                WriteKind::Direct => PageRoute::Past,
+                WriteKind::Buffered | WriteKind::MmapWriteback => PageRoute::Through,
+            },
+            first_half: self.may_be_first_half().then_some(self.length),
         }
+    }
+
+    /// The kernel ends a request with an absent page of which it has filled only a part
+    /// (fs/fuse/file.c, `fuse_fill_write_pages`).
+    fn may_be_first_half(&self) -> bool {
+        let page = linux::page_bytes();
+        let ends_page = self.offset.saturating_add(self.length).is_multiple_of(page);
+        self.kind == WriteKind::Buffered && self.length < page && ends_page
+    }
+}
+
+/// A buffered write, whose bytes the pages have already. Unless it ends well, its drop records that
+/// the file lacks them.
+struct InPages<'a> {
+    cx: &'a Context,
+    write: &'a Write,
+    thread: u32,
+    began: Began,
+    has_ended: AtomicBool,
+}
+
+impl InPages<'_> {
+    /// `is_in_place`: the file has all of the bytes, where the pages have them.
+    fn end(&self, is_in_place: bool) {
+        if self.has_ended.swap(true, Relaxed) {
+            return;
+        }
+
+        let Write {
+            ino,
+            offset,
+            length,
+            ..
+        } = *self.write;
+        let cx = self.cx;
+        cx.cache.end_buffered_write(ino.0, self.thread, is_in_place);
+        // The twins get refused bytes too, or the write-back of a mapped page would commit them.
+        cx.mappings
+            .copied(self.began, ino.0, offset, length, &self.write.payload);
+    }
+}
+
+impl Drop for InPages<'_> {
+    fn drop(&mut self) {
+        self.end(false);
     }
 }
 
@@ -190,15 +242,23 @@ impl Context {
             ..
         } = write;
         let began = self.mappings.begin();
-        match write.kind {
-            WriteKind::MmapWriteback => {
-                self.mappings.set_stores(ino.0, true);
-                write.payload = self
-                    .mappings
-                    .add_twins(ino.0, offset, length, write.payload);
-            }
-            WriteKind::Buffered => Box::pin(self.watch_pages(ino)).await,
-            WriteKind::Direct => {}
+        if write.is_writeback() {
+            self.mappings.set_stores(ino.0, true);
+            write.payload = self
+                .mappings
+                .add_twins(ino.0, offset, length, write.payload);
+        }
+
+        let in_pages = (write.kind == WriteKind::Buffered).then(|| InPages {
+            cx: self,
+            write: &write,
+            thread: caller.thread.0,
+            began,
+            has_ended: AtomicBool::new(false),
+        });
+        if in_pages.is_some() {
+            Box::pin(self.admit_buffered(ino.0, handle, caller.thread.0)).await;
+            Box::pin(self.watch_pages(ino)).await;
         }
 
         let mut check = AppendCheck::Needless;
@@ -215,7 +275,10 @@ impl Context {
                 // The box keeps the futures of all other writes small.
                 AppendCheck::AskCaller => Box::pin(self.ask_position(caller, &write)).await?,
             };
-            match self.write_at(caller, &write, at, began).await {
+            match self
+                .write_at(caller, &write, at, began, in_pages.as_ref())
+                .await
+            {
                 Err(FsError::Busy) if matches!(at, At::ExpectedEnd(_)) => {
                     self.cache.sizes(ino.0, Sizes::missed_end);
                     check = AppendCheck::AskCaller;
@@ -230,6 +293,11 @@ impl Context {
             // The kernel does not hear of the written part, so it keeps some earlier size.
             self.cache.sizes(ino.0, |sizes| sizes.offer(0));
             return Err(FsError::NoSpace);
+        }
+
+        if write.kind == WriteKind::Direct && write.open_flags.0 & O_DIRECT != 0 {
+            // An asynchronous write drops its pages when it no longer has the inode's lock.
+            self.cache.expect_drop(ino.0, 0);
         }
 
         // Each other exit drops `writing`, which records a failure. Both happen before the reply,
@@ -270,11 +338,11 @@ impl Context {
         write: &Write,
         at: At,
         began: Began,
+        in_pages: Option<&InPages<'_>>,
     ) -> Result<u64, FsError> {
         let Write { ino, offset, .. } = *write;
         let payload = &write.payload;
         let is_writeback = write.is_writeback();
-        let is_buffered = write.kind == WriteKind::Buffered;
         let node = self.ino(ino);
 
         let must_purge = write.kind == WriteKind::Direct && !self.abilities().drops_written_pages;
@@ -307,24 +375,16 @@ impl Context {
             } else {
                 self.fs.write_with(node, at, payload, terms).await
             };
-            if is_buffered {
-                // The kernel has put the data into its pages, perhaps beside data that other
-                // nodes have changed. So these pages count as old.
-                let now = self.cache.begin();
-                self.cache.record_pages(now, ino.0, caller.thread.0, 0);
-            }
 
             let (position, written) = result?;
             if let Some(direct) = direct {
                 direct.written(position..position.saturating_add(written));
             }
-            let mappings = &self.mappings;
-            match write.kind {
-                WriteKind::MmapWriteback => {
-                    mappings.written_back(began, ino.0, offset, written, payload)
-                }
-                WriteKind::Buffered => mappings.copied(began, ino.0, offset, written, payload),
-                WriteKind::Direct => {}
+            if let Some(in_pages) = in_pages {
+                in_pages.end(position == offset && written == write.length);
+            } else if is_writeback {
+                self.mappings
+                    .written_back(began, ino.0, offset, written, payload);
             }
 
             let end = if is_writeback {

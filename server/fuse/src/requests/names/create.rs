@@ -75,7 +75,10 @@ impl Fuse {
                 match result.await {
                     Ok((made, how, _admission)) => {
                         let occasion = Occasion::entry(start, thread, how, Some((parent, &name)));
-                        cx.created(occasion, &actor, &made, flags, reply);
+                        let unclaimed = cx.unclaimed(made.ino);
+                        let entrance = cx.entrance_of_made(&actor, &made, flags).await;
+                        unclaimed.claim();
+                        cx.created(occasion, &actor, &made, flags, entrance, reply);
                     }
                     Err(error) => reply.error(errno(&error)),
                 }
@@ -113,9 +116,10 @@ impl Fuse {
             let unclaimed = cx.unclaimed(made.ino);
             match cx.introduce(thread, Ok(made)).await {
                 Ok(made) => {
+                    let entrance = cx.entrance_of_made(&actor, &made, flags).await;
                     unclaimed.claim();
                     let occasion = Occasion::entry(start, thread, ReplyKind::Forced, None);
-                    cx.created(occasion, &actor, &made, flags, reply);
+                    cx.created(occasion, &actor, &made, flags, entrance, reply);
                 }
                 Err(error) => reply.error(errno(&error)),
             }

@@ -10,6 +10,7 @@ use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::hashed_name::HashedName;
 use crate::kernel::names::{LIFETIME_MAX, Target};
 use crate::requests::context::Context;
+use crate::requests::gates::Entrance;
 use crate::requests::past::is_name_of_snapshot_dir;
 use crate::requests::translate::errno;
 use crate::requests::upcalls::MountUpcalls;
@@ -34,6 +35,8 @@ pub(crate) struct Occasion<'a> {
     pub(crate) place: Option<(INodeNo, &'a [u8])>,
     /// If false, the kernel may cache nothing of the reply.
     pub(crate) may_cache: bool,
+    /// The reply has a false time, so that the kernel drops the file's pages.
+    pub(crate) purges: bool,
 }
 
 impl<'a> Occasion<'a> {
@@ -45,6 +48,7 @@ impl<'a> Occasion<'a> {
             is_entry: false,
             place: None,
             may_cache: true,
+            purges: false,
         }
     }
 
@@ -90,6 +94,7 @@ impl Context {
             is_entry,
             place,
             may_cache,
+            ..
         } = occasion;
 
         let node = self.identity.node(attributes.ino);
@@ -114,7 +119,7 @@ impl Context {
         }
 
         // The invalidation makes the kernel drop the attributes in this reply.
-        let must_drop = data.is_some() && self.echoes.may_undo(thread, node);
+        let must_drop = data.is_some() && self.must_discard(occasion, node);
         if must_drop {
             self.forget_attributes(node);
         }
@@ -175,6 +180,19 @@ impl Context {
             lifetime,
             name_lifetime,
         }
+    }
+
+    /// Whether the kernel must drop the attributes of a file in a reply.
+    fn must_discard(&self, occasion: Occasion<'_>, node: u64) -> bool {
+        let Occasion {
+            start, thread, how, ..
+        } = occasion;
+        // Unlike that of a SETATTR, a new time in an entry makes the kernel drop the pages.
+        if occasion.purges || occasion.is_entry && how == ReplyKind::Forced {
+            self.cache.expect_drop(node, 0);
+        }
+        let keeps_pages = self.cache.must_discard(start, node, thread, how) && !occasion.purges;
+        keeps_pages || self.echoes.may_undo(thread, node)
     }
 
     /// Like `publish`, for a name that a thread has just made. It replaces a missing one.
@@ -268,6 +286,7 @@ impl Context {
         actor: &Actor,
         attributes: &Attributes,
         flags: OpenFlags,
+        entrance: Entrance,
         reply: ReplyCreate,
     ) {
         let Published {
@@ -276,8 +295,7 @@ impl Context {
             name_lifetime,
         } = self.publish_made(occasion, attributes);
 
-        // Thread 0 stands for none. The caller has not processed this reply yet.
-        let (handle, flags) = self.opened(0, actor, attributes, flags);
+        let (handle, flags) = self.opened(None, actor, attributes, flags, entrance);
         reply.created_with_ttls(
             &lifetime,
             &name_lifetime,

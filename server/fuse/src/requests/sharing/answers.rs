@@ -65,7 +65,7 @@ impl Context {
         is_opening(Access::ReadsAndWrites) || is_opening(Access::Writes) || self.has_writer(node)
     }
 
-    pub(super) fn has_writer(&self, node: u64) -> bool {
+    pub(crate) fn has_writer(&self, node: u64) -> bool {
         self.cache.sizes(node, |_| ()).is_some()
     }
 

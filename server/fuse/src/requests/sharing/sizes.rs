@@ -77,6 +77,25 @@ impl Context {
         }
     }
 
+    /// Like `push_size`, for a request of this length that may be the first half of a buffered
+    /// write. A push lends the token, and another node could then write between the halves.
+    pub(crate) async fn push_size_of_half(&self, file: Ino, writer: Thread, length: u64) {
+        if self.followed.get(file.0).is_none() {
+            return;
+        }
+
+        match Box::pin(writer.write_length()).await {
+            Some(whole) if whole > length => {}
+            Some(_) => self.push_size(file).await,
+            // Most likely a second half follows, and pushes.
+            None => {
+                let cx = self.for_request();
+                let question = Question::Size { is_blocking: false };
+                self.spawn_until_stop(async move { cx.ask_followers(file, question).await });
+            }
+        }
+    }
+
     /// Like `push_size`, for a write that bypasses the pages. Its kernel takes sizes meanwhile.
     pub(crate) async fn push_direct_size(&self, file: Ino, writer: Thread, flags: OpenFlags) {
         if self.followed.get(file.0).is_none() {
@@ -98,11 +117,17 @@ impl Context {
     }
 
     async fn push(&self, file: Ino, question: Question) {
+        if self.followed.get(file.0).is_some() {
+            // The box keeps the futures of all other changes small.
+            Box::pin(self.lending_token(file.0, self.ask_followers(file, question))).await;
+        }
+    }
+
+    async fn ask_followers(&self, file: Ino, question: Question) {
         let Some(asked) = self.followed.get(file.0).filter(|_| self.can_ask()) else {
             return;
         };
-        // The box keeps the futures of all other changes small.
-        let others = Box::pin(self.ask(file, question, asked.nodes)).await;
+        let others = self.ask(file, question, asked.nodes).await;
         if !self.has_writer(file.0) {
             self.followed.narrow(file.0, asked, &FileUse::default());
         } else if let Ok(others) = others {

@@ -13,7 +13,6 @@ use crate::caller::{SyncCall, Thread};
 use crate::helper;
 use crate::requests::context::{Context, STUCK_POLL_INTERVAL};
 use crate::requests::threads::drive::{OnKill, operation};
-use crate::requests::upcalls::MountUpcalls;
 use fs::{FsError, meters};
 use fuser::{Errno, ReplyAttr, ReplyWrite};
 use std::sync::Arc;
@@ -209,7 +208,7 @@ impl Context {
             }
         } else {
             // After this purge, the next store needs a READ.
-            self.write_back_stores().await;
+            self.invalidator.launder(files).await;
         }
 
         let flushed = self.fs.sync().await;

@@ -48,7 +48,7 @@ pub(crate) fn dev_with(program: &str, cluster: &RealCluster, line: &str) {
 }
 
 /// Restarts each node with today's program, and calls `after` with its number.
-pub(super) fn upgrade_each(
+pub(crate) fn upgrade_each(
     installed: &Path,
     cluster: &RealCluster,
     order: [usize; 3],

@@ -71,6 +71,7 @@ fn programs_work_on(series: &str) {
     let programs = [
         env!("CARGO_BIN_EXE_coherence").into(),
         env!("CARGO_BIN_EXE_fsx2").into(),
+        env!("CARGO_BIN_EXE_order").into(),
         source("tests/kernel/calls.py"),
         source("tests/kernel/events.py"),
         source("tests/kernel/inner_mounts.py"),

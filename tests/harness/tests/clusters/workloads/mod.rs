@@ -9,6 +9,6 @@ mod programs;
 pub(crate) mod services;
 mod shares;
 pub(crate) mod stores;
-mod tenancies;
+pub(crate) mod tenancies;
 pub(crate) mod troupes;
 pub(crate) mod volumes;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// The answers to a request, without the reports of progress.
@@ -35,6 +36,19 @@ fn order(cluster: &RealCluster, node: usize, order: &Value) -> Value {
         .expect("an answer");
     assert!(answer.get("tenancies").is_some(), "{order}: {answer}");
     answer["tenancies"].take()
+}
+
+/// Makes a directory that one node has to itself, as it has an exclusive volume.
+pub(crate) fn take_directory(cluster: &RealCluster, node: usize, name: &str) -> PathBuf {
+    let path = cluster.mount(node).join(name);
+    std::fs::create_dir(&path).expect("a directory");
+    let shown = path.display().to_string();
+    pulsar(cluster, node, &["quota", "set", &shown, "--size", "100M"]);
+
+    let dir = path.metadata().expect("it exists").ino();
+    let take = json!({ "take": { "dir": dir, "user": "pod", "access": "exclusive" } });
+    assert_eq!(order(cluster, node, &take)["in_the_way"], json!([]));
+    path
 }
 
 #[test]
