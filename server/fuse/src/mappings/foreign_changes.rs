@@ -83,7 +83,7 @@ impl ForeignChanges {
         }
     }
 
-    /// Takes over the files that the previous daemon has watched, if a foreign change can harm them.
+    /// Takes over the previous daemon's watches of the files that a foreign change can harm.
     pub(super) fn restore(&self, facts: &[Fact], is_at_risk: impl Fn(u64) -> bool) {
         for &fact in facts {
             let Fact::Watched {
