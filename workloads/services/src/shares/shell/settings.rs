@@ -26,6 +26,8 @@ pub(super) const SETTINGS: &str = "server.conf";
 const LEASE_S: u32 = 15;
 /// After a start, NFS clients have this long to reclaim their locks.
 pub(super) const GRACE_S: u32 = 20;
+/// The id of the user `nobody` and of its group. Ganesha's default is 4294967294, of no user.
+const NOBODY: u32 = 65534;
 
 /// The program that runs the server in the foreground, and its arguments.
 pub(super) fn command(protocol: Protocol) -> (&'static str, String) {
@@ -91,6 +93,7 @@ fn ganesha_export(FileServer { ip, .. }: &FileServer, share: &Share) -> String {
     Path = "{HOME}/{FILES}/{number}"; Pseudo = "/{name}";
     Protocols = 4; Transports = TCP; SecType = sys; PrivilegedPort = true;
     Access_Type = None; Attr_Expiration_Time = 0;
+    Anonymous_Uid = {NOBODY}; Anonymous_Gid = {NOBODY};
     FSAL {{ Name = VFS; fsid_type = Major64; }}
     CLIENT {{ Clients = {clients}; Protocols = 4; Access_Type = {access}; Squash = {squash}; }}
     CLIENT {{ Clients = {ip}; Protocols = 4; Access_Type = MDONLY_RO; Squash = All_Squash; }}

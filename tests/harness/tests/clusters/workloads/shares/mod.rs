@@ -202,7 +202,7 @@ for number in range(20):
 
 assert refusal(lambda: root.get(top, 'of-root')) == ACCESS
 root.put(top, 'planted', b'')
-assert os.stat('n3/www/planted').st_uid != 0
+assert os.stat('n3/www/planted')[4:6] == (65534, 65534)
 assert refusal(lambda: client.get(top, 'denied')) == ACCESS
 assert refusal(lambda: client.find('www/.snapshots')) == NOENT
 assert refusal(lambda: Client('10.77.0.102', ports=[0]).find('www'))
