@@ -187,10 +187,15 @@ pub fn share_name(text: &str) -> Result<Name, String> {
 }
 
 impl Share {
-    fn check(&self) -> Result<(), String> {
+    fn check(&self, server: IpAddr) -> Result<(), String> {
         let name = share_name(self.name.as_str())?;
+        let can_connect = |network: &Network| network.first.is_ipv4() == server.is_ipv4();
         match (self.protocol, self.clients.len()) {
             _ if self.number == 0 => Err(format!("the number of share {name} must not be 0")),
+            (Protocol::Nfs, 1..) if !self.clients.iter().any(can_connect) => Err(format!(
+                "no client of share {name} can reach {server}; its networks and its address must \
+                 have the same version of IP"
+            )),
             (Protocol::Nfs, 1..=NETWORKS_MAX) | (Protocol::Smb, 0) => Ok(()),
             (Protocol::Nfs, _) => Err(format!(
                 "share {name} needs 1 to {NETWORKS_MAX} networks of clients"
@@ -255,7 +260,8 @@ impl Spec {
             share.clients.dedup();
         }
         for (at, share) in self.shares.iter().enumerate() {
-            share.check().map_err(|why| Mistake::new("shares", why))?;
+            let checked = share.check(self.ip[0].ip);
+            checked.map_err(|why| Mistake::new("shares", why))?;
             for other in &self.shares[..at] {
                 if let Some(difference) = share.conflict(other) {
                     let text = format!(

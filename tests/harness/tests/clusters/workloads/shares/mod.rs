@@ -399,6 +399,10 @@ fn bad_shares_are_refused() {
         (format!("dev:/absent {SMB}"), "no directory"),
         (format!("dev:/www --nfs *;Squash=None {NFS}"), "no network"),
         (format!("dev:/www --nfs 10.0.0.7/24 {NFS}"), "10.0.0.0/24"),
+        (
+            "dev:/www --nfs fd00::/64 --ip 10.77.0.102".into(),
+            "no client",
+        ),
     ] {
         refuse(&cluster, &format!("share add {arguments}"), why);
     }
