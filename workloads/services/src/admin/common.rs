@@ -215,10 +215,13 @@ impl Services {
         name: Name,
         answers: &Answers,
     ) -> Outcome<String> {
-        let rest = match find_as(&self.look().await?.catalog, &name, kind)? {
-            service if service.is_builtin() => ", with its data",
-            service if service.spec.is_kept() => ", with its checkpoint; its files stay",
-            _ => "; its files stay",
+        let world = self.look().await?;
+        let service = find_as(&world.catalog, &name, kind)?;
+        let rest = match service.spec.shares_beyond(&Spec::default()) {
+            Some(shares) => format!(", with the {shares}; its files stay"),
+            None if service.is_builtin() => ", with its data".into(),
+            None if service.spec.is_kept() => ", with its checkpoint; its files stay".into(),
+            None => "; its files stay".into(),
         };
         let done = format!("{kind} {name} is removed{rest}");
         let change: Change = Box::new(move |_, catalog| {

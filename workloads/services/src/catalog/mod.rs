@@ -413,7 +413,8 @@ impl Catalog {
     ) -> Vec<String> {
         let line = |new: &Service| {
             let Some(old) = self.get(&new.name) else {
-                return Some(format!("add {}", new.name));
+                let shares = effect_on_shares(&Spec::default(), &new.spec);
+                return Some(format!("add {}{shares}", new.name));
             };
 
             let mut keys: Vec<&str> = old
@@ -436,8 +437,9 @@ impl Catalog {
                 true => "and restart it",
                 false => side_effect(old).unwrap_or("without a restart"),
             };
-            (!keys.is_empty())
-                .then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
+            let shares = effect_on_shares(&old.spec, &new.spec);
+            let keys = keys.join(", ");
+            (!keys.is_empty()).then(|| format!("change {} ({keys}), {effect}{shares}", new.name))
         };
 
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
@@ -446,7 +448,10 @@ impl Catalog {
                 format!("remove {}, and delete its data", old.name)
             }
             GroupKind::Kept => format!("remove {}, and delete its checkpoint", old.name),
-            GroupKind::Program | GroupKind::Member => format!("remove {}", old.name),
+            GroupKind::Program | GroupKind::Member => {
+                let shares = effect_on_shares(&old.spec, &Spec::default());
+                format!("remove {}{shares}", old.name)
+            }
         };
         gone.map(remove)
             .chain(next.wholes().filter_map(line))
@@ -516,6 +521,16 @@ impl Service {
                     .map(|unit| ("unit", format!("the unit {unit}"))),
             )
             .chain(port)
+    }
+}
+
+/// Ends a line of a plan. The name of a file server does not tell which directories it offers.
+fn effect_on_shares(old: &Spec, new: &Spec) -> String {
+    match (old.shares_beyond(new), new.shares_beyond(old)) {
+        (None, None) => String::new(),
+        (Some(ended), None) => format!("; this ends the {ended}"),
+        (None, Some(added)) => format!("; this adds the {added}"),
+        (Some(ended), Some(added)) => format!("; this ends the {ended}, and adds the {added}"),
     }
 }
 

@@ -237,6 +237,18 @@ impl Spec {
         Some(self.shares.first()?.directory.fs)
     }
 
+    /// Names its shares that `other` lacks, as "share a" or "shares a, b".
+    pub(crate) fn shares_beyond(&self, other: &Spec) -> Option<String> {
+        let is_same = |a: &Share, b: &Share| (&a.name, a.directory) == (&b.name, b.directory);
+        let is_extra = |own: &&Share| !other.shares.iter().any(|theirs| is_same(own, theirs));
+        let extra = self.shares.iter().filter(is_extra);
+        match &Vec::from_iter(extra.map(|share| share.name.as_str()))[..] {
+            [] => None,
+            [name] => Some(format!("share {name}")),
+            names => Some(format!("shares {}", names.join(", "))),
+        }
+    }
+
     /// Whether a reload turns its server into that of the other description.
     pub(super) fn has_same_server(&self, other: &Spec) -> bool {
         let is_redefined = |own: &Share| {

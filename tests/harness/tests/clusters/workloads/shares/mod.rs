@@ -273,11 +273,15 @@ fn nfs_clients_get_only_their_rights() {
     let printed = cluster.dir().join("state/services.toml");
     fs::write(&printed, on(&cluster, 3, "apply --print")).expect("a file");
     on(&cluster, 3, "share remove uploads");
-    on(&cluster, 3, &format!("apply {}", printed.display()));
+    let plan = on(&cluster, 3, &format!("apply {}", printed.display()));
+    assert!(plan.contains("this adds the share uploads"), "{plan}");
     soon("all shares are served", || {
         let states = shares(&cluster).into_iter();
         Vec::from_iter(states.map(|share| share["state"].clone())) == ["serving"; 3]
     });
+
+    let removed = on(&cluster, 3, &format!("ha remove {NFS_SERVER}"));
+    assert!(removed.contains("with the share www"), "{removed}");
 
     sh(&cluster.mount(3), "rm -r uploads; mkdir uploads");
     soon("status misses the directory", || {
