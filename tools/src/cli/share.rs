@@ -36,6 +36,7 @@ pub(super) enum ShareCommand {
     /// End a share, and disconnect its clients. Its files stay
     Remove {
         /// Name of the share
+        #[arg(value_parser = known_name)]
         name: Name,
     },
     /// Set a user's password for all SMB shares
@@ -83,6 +84,12 @@ pub(super) struct AddArgs {
     /// labels, such as n1,n2 or rack=a [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     on: Vec<String>,
+}
+
+/// People also try the directory or the address of a share.
+fn known_name(text: &str) -> Result<Name, &'static str> {
+    let advice = "give the name of the share, which 'pulsar share list' shows";
+    text.parse().map_err(|_| advice)
 }
 
 pub(super) fn run(place: &DaemonChoice, command: ShareCommand) -> Outcome<u8> {

@@ -71,6 +71,9 @@ pub(super) enum SnapshotCommand {
     /// Show, change or pause the schedule, which takes snapshots and deletes its old ones
     Schedule(schedule::ScheduleArgs),
     /// Give a directory a .snapshots of its own, from which its users can get old files back
+    ///
+    /// This does not affect the clients of 'pulsar share': SMB always shows them the snapshots, and
+    /// NFS never does.
     Expose(expose::ExposeArgs),
     /// List the names that differ between two snapshots, or between one and the present
     Diff(restore::DiffArgs),

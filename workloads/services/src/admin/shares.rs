@@ -135,6 +135,13 @@ impl Services {
         };
         spec.shares.push(share.clone());
         let before = Box::pin(self.change_server(&world, &server, spec, answers)).await?;
+        if known.is_some_and(|known| known.is_stopped) {
+            let name = &share.name;
+            return Ok(format!(
+                "share {name} is added, but its server is stopped; 'pulsar ha start {server}' \
+                 serves it"
+            ));
+        }
         self.until_reloaded(&before, &server, answers).await?;
         Box::pin(self.until_shared(&server, &share, answers)).await
     }
@@ -291,7 +298,10 @@ impl Services {
     ) -> Outcome<String> {
         self.node.base.require(Level::GUARDS).await?;
         let known: Accounts = self.shared(ACCOUNTS).await?.unwrap_or_default();
-        let done = match account {
+        let done = match &account {
+            Some(Account { uid: 0, .. }) => {
+                format!("{user} has this password, but can open only the shares with --allow-root")
+            }
             Some(_) => format!("{user} can log in to the SMB shares with this password"),
             None if known.contains_key(&user) => format!("{user} can no longer log in"),
             None => bail!("{user} has no password for the shares"),

@@ -26,7 +26,8 @@ const DOUBT_TIME: Duration = Duration::from_secs(3);
 /// How long the search for a share's directory may take.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 /// The fault of a share whose directory has ended.
-pub(super) const GONE: &str = "its directory was removed, or a restore has made it anew";
+pub(super) const GONE: &str =
+    "its directory was removed, or made anew by a restore or by a move across a quota";
 
 /// When to probe a server, and when to believe a fault.
 struct Probes {

@@ -68,14 +68,14 @@ fn python(cluster: &RealCluster, script: &str) -> String {
 }
 
 #[track_caller]
-fn set_password(cluster: &RealCluster, user: &str, password: &str) {
+fn set_password(cluster: &RealCluster, user: &str, password: &str) -> String {
     let program = cluster.program().display();
     let config = cluster.config(3);
     let line = format!(
         "echo '{password}' | '{program}' --config '{}' share passwd {user}",
         config.display()
     );
-    sh(cluster.dir(), &line);
+    sh(cluster.dir(), &line)
 }
 
 /// Returns the output of `smbclient`, with its errors.
@@ -358,7 +358,7 @@ fn smb_users_get_only_their_rights() {
     set_password(&cluster, "daemon", "second");
     says("office", "daemon%fïrst pass", "ls", "LOGON_FAILURE");
     says("office", "%", "ls", "ACCESS_DENIED");
-    set_password(&cluster, "root", "third");
+    assert!(set_password(&cluster, "root", "third").contains("--allow-root"));
     says("office", "root%third", "ls", "ACCESS_DENIED");
 
     let login = "daemon%second";
@@ -435,6 +435,12 @@ fn bad_shares_are_refused() {
         refuse(&cluster, line, "pulsar share remove www");
     }
 
+    refuse(&cluster, "share remove dev:/www", "name of the share");
+
+    on(&cluster, 3, &format!("ha stop {NFS_SERVER}"));
+    let added = on(&cluster, 3, &format!("share add dev:/other {NFS}"));
+    assert!(added.contains("its server is stopped"), "{added}");
+    on(&cluster, 3, "share remove other");
     on(&cluster, 3, "share remove www");
     assert!(on(&cluster, 3, "ha status").starts_with("no services"));
     on(&cluster, 3, "fs delete pulsar.shares --yes");
