@@ -47,10 +47,19 @@ impl Services {
         if config.level < Level::GUARDS {
             return refuse("shares work only after all nodes are upgraded".into());
         }
-        if let Some(fs) = config.filesystems.get(&share.directory.fs)
-            && is_internal(&fs.name)
-        {
-            return refuse(format!("{} holds the state of the services", fs.name));
+        let fs = config.filesystems.get(&share.directory.fs);
+        match fs.map(|fs| fs.name.as_str()) {
+            Some(fs) if is_internal(fs) => {
+                return refuse(format!("{fs} holds the state of the services"));
+            }
+            // The share would follow a removed volume, and its clients would write into the trash.
+            Some(fs @ reports::volumes::FS_NAME) => {
+                return refuse(format!(
+                    "Docker and Kubernetes remove the volumes in {fs} without regard to shares; \
+                     share a directory of another file system, and give that to the containers"
+                ));
+            }
+            _ => {}
         }
 
         let name = &share.name;

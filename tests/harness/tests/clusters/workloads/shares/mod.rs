@@ -414,6 +414,7 @@ fn bad_shares_are_refused() {
     refuse(&cluster, "share passwd nobody-at-all", "no user");
     assert!(!on(&cluster, 3, "fs list").contains("pulsar."));
 
+    on(&cluster, 3, "volume create db --size 10M");
     on(&cluster, 3, &format!("share add dev:/www {NFS}"));
     for (arguments, why) in [
         (format!("dev:/other --name WWW {SMB}"), "exists"),
@@ -424,6 +425,7 @@ fn bad_shares_are_refused() {
             "another address",
         ),
         (format!("pulsar.services:/ {SMB}"), "state of the services"),
+        (format!("pulsar.volumes:/volumes/db/data {SMB}"), "Docker"),
     ] {
         refuse(&cluster, &format!("share add {arguments}"), why);
     }
