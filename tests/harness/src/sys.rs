@@ -818,10 +818,12 @@ impl Mapping {
         Ok(bytes)
     }
 
-    /// Writes the whole mapping to the start of a file, in one call. Returns the bytes written.
-    pub fn write_to(&self, file: &File) -> io::Result<usize> {
+    /// Writes the mapping from `skip` on to a place in a file, in one call. Returns the bytes
+    /// written.
+    pub fn write_to(&self, skip: usize, file: &File, offset: i64) -> io::Result<usize> {
+        let len = self.len - skip;
         // SAFETY: the kernel only reads the mapping, which exists as long as `self` lives.
-        count(unsafe { libc::pwrite(file.as_raw_fd(), self.start, self.len, 0) })
+        count(unsafe { libc::pwrite(file.as_raw_fd(), self.place(skip, len), len, offset) })
     }
 
     /// Writes bytes to the mapping.

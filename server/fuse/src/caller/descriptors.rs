@@ -11,9 +11,18 @@ use std::os::fd::RawFd;
 impl Thread {
     /// The inode number behind one of its descriptors.
     pub(super) fn inode_of(self, descriptor: RawFd) -> Look<u64> {
+        self.number_of(descriptor, "ino:")
+    }
+
+    /// The position of a descriptor in its file.
+    pub(super) fn position_of(self, descriptor: RawFd) -> Look<u64> {
+        self.number_of(descriptor, "pos:")
+    }
+
+    fn number_of(self, descriptor: RawFd, label: &str) -> Look<u64> {
         let info = procfs::read(self.0, &format!("fdinfo/{descriptor}"))?.unwrap_or_default();
-        let mut rest = procfs::words(&info).skip_while(|word| *word != "ino:");
-        Ok(rest.nth(1).and_then(|ino| ino.parse().ok()))
+        let mut rest = procfs::words(&info).skip_while(|word| *word != label);
+        Ok(rest.nth(1).and_then(|number| number.parse().ok()))
     }
 
     /// Those of its open files that have one of these inode numbers, each with its device.

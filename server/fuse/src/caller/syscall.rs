@@ -24,6 +24,7 @@ use linux::look::{IfKnown, Look};
 use linux::procfs::{self, Status};
 use nix::libc;
 use std::io;
+use std::ops::Range;
 use std::os::fd::RawFd;
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ enum Place {
         first_argument: u64,
         second_argument: u64,
         third_argument: u64,
+        fourth_argument: u64,
         sixth_argument: u64,
         is_low: bool,
     },
@@ -149,6 +151,7 @@ impl Place {
                     first_argument: numbers[0],
                     second_argument: numbers[1],
                     third_argument: numbers[2],
+                    fourth_argument: numbers.get(3).copied().unwrap_or(0),
                     sixth_argument: numbers.get(5).copied().unwrap_or(0),
                     is_low,
                 }
@@ -229,15 +232,6 @@ impl Place {
             libc::SYS_copy_file_range,
         ];
         self.is_in(&calls, &WRITE_32) || self.is_in(&copies, &[])
-    }
-
-    /// The length of this call's buffer, if it writes a single one.
-    fn write_length(self) -> Option<u64> {
-        let Place::Call { third_argument, .. } = self else {
-            return None;
-        };
-        self.is_in(&[libc::SYS_write, libc::SYS_pwrite64], &[])
-            .then_some(third_argument)
     }
 
     /// Whether this call reads a file's data.
@@ -431,9 +425,28 @@ impl Thread {
         place.is_some_and(|place| place.reads() || place.stats())
     }
 
-    /// The number of bytes that the thread's call writes, if `/proc` shows it.
-    pub(crate) async fn write_length(self) -> Option<u64> {
-        Place::of(self.0, SHORTLY).await?.write_length()
+    /// The bytes of the file that the thread's call writes, if it has a single buffer.
+    pub(crate) async fn written_bytes(self) -> Option<Range<u64>> {
+        let place = Place::of(self.0, SHORTLY).await?;
+        let Place::Call {
+            first_argument,
+            third_argument,
+            fourth_argument,
+            ..
+        } = place
+        else {
+            return None;
+        };
+
+        let start = if place.is_in(&[libc::SYS_pwrite64], &[]) {
+            fourth_argument
+        } else if place.is_in(&[libc::SYS_write], &[]) {
+            // The kernel moves the position only at the end of the call.
+            self.position_of(first_argument as RawFd).if_known()?
+        } else {
+            return None;
+        };
+        Some(start..start.saturating_add(third_argument))
     }
 
     /// Whether `/proc` shows the thread outside any call, where only a page fault can wait.

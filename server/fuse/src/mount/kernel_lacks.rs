@@ -10,9 +10,8 @@ const SINCE: [((u32, u32), &str); 5] = [
     ),
     (
         (6, 6),
-        "files open for reading and writing are slower, overlapping writes of two nodes to them \
-         need a lock, and with O_APPEND or O_DIRECT they allow no shared mapping (ENODEV; not so \
-         from Linux 6.6 on)",
+        "files open for reading and writing take one write at a time, and with O_APPEND or \
+         O_DIRECT they allow no shared mapping (ENODEV; not so from Linux 6.6 on)",
     ),
     (
         (6, 9),

@@ -29,6 +29,8 @@ const PATIENCE_MIN: u8 = 6;
 const PATIENCE_MAX: u8 = 64;
 /// The patience grows by this much with each such run, and shrinks by one with each long one.
 const PATIENCE_STEP: u8 = 3;
+/// The set-user-id and set-group-id bits.
+const SET_IDS: u32 = 0o6000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Position {
@@ -95,6 +97,8 @@ pub(super) struct Gate {
     size: u64,
     /// The kernel may have another modification time than the file.
     is_behind: bool,
+    /// The set-id bits that the kernel may have.
+    set_ids: u32,
     /// The kernel may have a lifetime for the attributes. An invalidation only masks it.
     has_lifetime: bool,
     /// A probe is ending that lifetime, so no reply may give a new one.
@@ -125,6 +129,7 @@ impl Gate {
             follows_since: None,
             size: 0,
             is_behind,
+            set_ids: 0,
             has_lifetime: true,
             is_expiring: false,
             changed_at: 0,
@@ -459,9 +464,12 @@ impl KernelCache {
     /// Closes a gate for as long as the caller holds the inode's lock in the kernel.
     #[must_use]
     pub(crate) fn lend_gate(&self, ino: u64) -> Option<GatePin> {
-        let pin = self.with_gate(ino, |gate| {
+        let pin = self.gated(ino, |inode| {
+            // Another node may see a size that this kernel takes only at the end of the change.
+            let is_changing = inode.has_running_change();
+            let gate = inode.gate_mut()?;
             let pin = gate.pin.take_if(|_| gate.position != Position::Closed)?;
-            gate.follows_since = None;
+            gate.follows_since.take_if(|_| is_changing);
             if gate.position == Position::Open {
                 gate.position = Position::Closed;
                 gate.closings += 1;
@@ -600,6 +608,24 @@ impl KernelCache {
                 GateStep::None
             })
         })?
+    }
+
+    /// Call this when the kernel may get a file's mode, or may have it.
+    pub(crate) fn note_mode(&self, ino: u64, mode: u32) {
+        self.with_gate(ino, |gate| gate.set_ids |= mode & SET_IDS);
+    }
+
+    /// Call this before the reply to a program's GETATTR. A write clears the set-id bits, and the
+    /// kernel would keep them while it discards all replies. So it then needs a probe.
+    pub(crate) fn doubt_mode(&self, ino: u64, mode: u32) {
+        self.gated(ino, |inode| {
+            let gate = inode.gate_mut()?;
+            if gate.set_ids & !mode != 0 {
+                gate.set_ids = mode & SET_IDS;
+                inode.unsettle(self.next_moment());
+            }
+            Some(())
+        });
     }
 
     /// The kernel has shown this size.

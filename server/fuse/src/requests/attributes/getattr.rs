@@ -174,6 +174,7 @@ impl Context {
             Some(_) if is_ours => occasion.may_cache = false,
             Some(sent) => {
                 let for_read = handle.is_some();
+                self.cache.doubt_mode(ino.0, attributes.mode);
                 self.keep_pages(ino.0, thread, sent, !for_read).await;
                 let is_renewed = self.renew_if_doubtful(thread, ino, sent, for_read).await;
                 if !is_renewed && for_read {

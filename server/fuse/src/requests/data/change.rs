@@ -10,6 +10,7 @@ use crate::requests::context::Context;
 use fs::FsError;
 use fs::ops::data::Terms;
 use fuser::{FileHandle, INodeNo, OpenFlags};
+use std::ops::Range;
 
 /// The effect of a change of the data on a file's set-id bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +50,8 @@ pub(crate) struct Change<'a> {
     /// The write, if the daemon has to purge its pages.
     pub(crate) direct: Option<&'a DirectWrite<'a>>,
     pub(crate) route: PageRoute,
-    /// For a buffered write that the kernel may have split after this request: its length.
-    pub(crate) first_half: Option<u64>,
+    /// For a buffered write that the kernel may have split after this request: its bytes.
+    pub(crate) first_half: Option<Range<u64>>,
 }
 
 impl<'a> Change<'a> {
@@ -176,9 +177,9 @@ impl Context {
     async fn push_raised_size(&self, change: &Change<'_>) {
         let file = self.ino(change.target.0);
         let thread = change.caller.thread;
-        match (change.bypass, change.first_half) {
+        match (change.bypass, change.first_half.clone()) {
             (Some(flags), _) => self.push_direct_size(file, thread, flags).await,
-            (None, Some(length)) => self.push_size_of_half(file, thread, length).await,
+            (None, Some(bytes)) => self.push_size_of_half(file, thread, bytes).await,
             (None, None) => self.push_size(file).await,
         }
     }

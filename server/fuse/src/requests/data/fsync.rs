@@ -40,7 +40,8 @@ impl Fuse {
             }
             // A spoiled handle fails in any case, but it still syncs: its error then counts as the
             // report of the loss. Otherwise the next program's first `fsync` would fail.
-            let synced = cx.sync(cx.ino(ino), Some(handle), data_only).await;
+            let syncing = cx.sync(cx.ino(ino), Some(handle), data_only);
+            let synced = cx.lending_if_slow(ino.0, syncing).await;
             if cx.loss_guard.is_spoiled(ino.0, handle) {
                 return reply.error(errno(&FsError::Refused));
             }

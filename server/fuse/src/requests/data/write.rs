@@ -10,6 +10,7 @@ use crate::kernel::cached::Reach;
 use crate::kernel::cached::gates::PageRoute;
 use crate::kernel::cached::sizes::{AppendCheck, Sizes};
 use crate::mappings::Began;
+use crate::mount::TRANSFER_MAX;
 use crate::requests::border::{Use, check_border};
 use crate::requests::context::Context;
 use crate::requests::counting::Effort;
@@ -19,6 +20,7 @@ use fs::ops::data::{At, Payload, Terms};
 use fs::{Attributes, FsError, meters};
 use fuser::{FileHandle, INodeNo, LockOwner, OpenFlags, ReplyWrite, Request, WriteFlags};
 use nix::libc::{O_APPEND, O_DIRECT, O_DSYNC, O_SYNC};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// How the data of a WRITE has reached the daemon.
@@ -146,16 +148,17 @@ impl Write {
                 WriteKind::Direct => PageRoute::Past,
                 WriteKind::Buffered | WriteKind::MmapWriteback => PageRoute::Through,
             },
-            first_half: self.may_be_first_half().then_some(self.length),
+            first_half: self.first_half(),
         }
     }
 
-    /// The kernel ends a request with an absent page of which it has filled only a part
+    /// The bytes of a request after which a small write may go on. The kernel ends one with an
+    /// absent page that it has filled in part, and where a page of the caller's buffer is absent
     /// (fs/fuse/file.c, `fuse_fill_write_pages`).
-    fn may_be_first_half(&self) -> bool {
-        let page = linux::page_bytes();
-        let ends_page = self.offset.saturating_add(self.length).is_multiple_of(page);
-        self.kind == WriteKind::Buffered && self.length < page && ends_page
+    fn first_half(&self) -> Option<Range<u64>> {
+        let is_short = self.length < u64::from(TRANSFER_MAX) - linux::page_bytes();
+        let bytes = self.offset..self.offset.saturating_add(self.length);
+        (self.kind == WriteKind::Buffered && is_short).then_some(bytes)
     }
 }
 
@@ -187,6 +190,13 @@ impl InPages<'_> {
         // The twins get refused bytes too, or the write-back of a mapped page would commit them.
         cx.mappings
             .copied(self.began, ino.0, offset, length, &self.write.payload);
+
+        // The reader of a mapping sends no request. The purge may need a page that this write has
+        // locked, so a task of its own waits for it.
+        if !is_in_place {
+            let mount = cx.mount.clone();
+            cx.spawn_until_stop(async move { mount.invalidator.launder(vec![ino.0]).await });
+        }
     }
 }
 

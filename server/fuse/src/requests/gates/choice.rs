@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use sld::TokenPin;
 use std::ffi::OsStr;
 use std::io;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,6 +39,11 @@ const SQLITE_PAGE_BYTES_MIN: u64 = 512;
 /// How the names of the processes begin that get no gate. Samba works for other machines. InnoDB
 /// sets `O_DIRECT` after its open, and each such read would wait for the gate.
 const DIRECT_PROGRAMS: [&str; 3] = ["smbd", "mysqld", "mariadbd"];
+/// These store into no mapping of their files.
+const UNMAPPING_PROGRAMS: [&str; 1] = ["postgres"];
+/// In these versions of Linux, the write-back of a mapped page can put zeros in the place of a
+/// buffered write that extends the file inside that page (`iomap_writeback_handle_eof`).
+const ZEROING_KERNELS: Range<(u32, u32)> = (6, 17)..(7, 3);
 /// For this long after a gate has failed to close, no file gets a new one.
 const FAILURE_LASTS: Duration = Duration::from_secs(60);
 
@@ -51,6 +57,8 @@ pub type ServiceDirectories = Arc<dyn Fn() -> Vec<PathBuf> + Send + Sync>;
 pub(crate) struct Gates {
     caches_always: CachesAlways,
     service_directories: ServiceDirectories,
+    /// The kernel may be one of the `ZEROING_KERNELS`.
+    zeroes_appends: bool,
     pins: AtomicU64,
     failed_at: Mutex<Option<Instant>>,
 }
@@ -64,11 +72,16 @@ pub(crate) enum Entrance {
     Gate(Option<TokenPin>),
 }
 
+fn zeroes_appends(version: Option<(u32, u32)>) -> bool {
+    version.is_none_or(|version| ZEROING_KERNELS.contains(&version))
+}
+
 impl Gates {
     pub(crate) fn new(caches_always: CachesAlways, directories: ServiceDirectories) -> Gates {
         Gates {
             caches_always,
             service_directories: directories,
+            zeroes_appends: zeroes_appends(linux::kernel_version()),
             pins: AtomicU64::new(0),
             failed_at: Mutex::default(),
         }
@@ -91,9 +104,9 @@ impl Gates {
     }
 }
 
-fn prefers_direct(actor: &Actor) -> bool {
+fn runs_one_of(actor: &Actor, programs: &[&str]) -> bool {
     let name = Thread(actor.process).program().unwrap_or_default();
-    DIRECT_PROGRAMS.iter().any(|known| name.starts_with(known))
+    programs.iter().any(|known| name.starts_with(known))
 }
 
 impl Context {
@@ -164,10 +177,12 @@ impl Context {
         // After an error the descriptor stays direct, and its program gets the error later.
         let is_own = (self.gates.caches_always)()
             || self.fs.is_exclusive_here(file.ino).await == Ok(true)
-            || self.belongs_to_service(actor, file.ino).await == Ok(true)
-            || self.is_taken_in_turns(file).await == Ok(true);
-        is_own
-            && !prefers_direct(actor)
+            || self.belongs_to_service(actor, file.ino).await == Ok(true);
+        let is_safe = || !self.gates.zeroes_appends || runs_one_of(actor, &UNMAPPING_PROGRAMS);
+        // SQLite maps its database only for reading.
+        let is_wanted = is_own && is_safe() || self.is_taken_in_turns(file).await == Ok(true);
+        is_wanted
+            && !runs_one_of(actor, &DIRECT_PROGRAMS)
             && self.is_log(file.ino).await == Ok(false)
             && self.invalidator.can_recognise().await.is_ok()
     }
@@ -229,6 +244,7 @@ impl Context {
             // The file has had a gate a moment ago.
             None => drop(join(Beginning::Late)),
         }
+        self.cache.note_mode(node, file.mode);
     }
 
     /// Adds a handle whose writes this daemon has not seen announced.
@@ -251,5 +267,23 @@ impl Context {
             self.cache.expect_drop(node, 0);
         }
         drop(self.cache.leave_gate(node, handle));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn kernels_with_iomap_can_zero_appends() {
+        let versions = [
+            Some((6, 16)),
+            Some((6, 18)),
+            Some((7, 2)),
+            Some((7, 3)),
+            None,
+        ];
+        assert_eq!(
+            versions.map(super::zeroes_appends),
+            [false, true, true, false, true]
+        );
     }
 }

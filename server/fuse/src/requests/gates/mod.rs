@@ -10,6 +10,7 @@
 //! Invariants:
 //! - The token leaves through a closed gate, or after `CLOSE_WAIT_MAX`.
 //! - No wait for a gate lacks a limit, because the waiter may hold the inode's lock or a page.
+//! - A closing fails while the cluster is out of reach, so that a killed writer can end.
 //! - A request that holds that lock gives the pin up while it waits for another node.
 //! - A GETXATTR proves nothing, because any program can send it. Nor does a program's SETATTR,
 //!   which a write can send after its announcement.
@@ -34,9 +35,10 @@ use crate::kernel::cached::ReplyKind;
 use crate::kernel::cached::gates::{GatePin, GateView};
 use crate::kernel::unanswered::Unanswered;
 use fs::{FsError, Ino, meters};
-use fuser::{FileHandle, INodeNo, ReplyAttr, Request};
+use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, Request};
 use sld::{Mode, TokenPin};
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -46,6 +48,8 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) const CAPABILITY: &[u8] = b"security.capability";
 /// How long a token waits for its gate. A write can wait for a slow file that holds its buffer.
 const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// A sync that takes so long lends its token, so that this need not leave through an open gate.
+const LEND_AFTER: Duration = Duration::from_millis(100);
 /// How long a write waits for a restart that has not yet paused the mount.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The pause between two looks at something that gives no signal.
@@ -73,12 +77,22 @@ impl Fuse {
     /// Answers the SETATTR with which the helper closes a gate. It changes nothing.
     pub(crate) fn close_gate(&self, request: &Request, ino: INodeNo, reply: ReplyAttr) {
         operation!(self, request, SETATTR, |cx, start, thread| {
-            let found = match cx.fs.attributes(cx.ino(ino)).await {
-                Ok(found) => found,
-                Err(error) => return reply.error(errno(&error)),
+            let prepared = async {
+                let found = cx.fs.attributes(cx.ino(ino)).await?;
+                cx.kept_data(thread, &found);
+                cx.purge_before_size(thread, &found).await;
+                Ok(found)
             };
-            cx.kept_data(thread, &found);
-            cx.purge_before_size(thread, &found).await;
+            // No signal ends the wait of a writer for the lock that this request holds.
+            let found = tokio::select! {
+                biased;
+                found = prepared => found.map_err(|error| errno(&error)),
+                () = cx.is_stuck() => Err(Errno::EAGAIN),
+            };
+            let found = match found {
+                Ok(found) => found,
+                Err(error) => return reply.error(error),
+            };
 
             let occasion = Occasion::attributes(start, thread, ReplyKind::Forced);
             let published = cx.publish(occasion, &found);
@@ -244,6 +258,18 @@ impl Context {
         result
     }
 
+    /// Like `lending_token`, for work that needs no other node, and mostly ends soon.
+    pub(crate) async fn lending_if_slow<T>(&self, node: u64, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        if self.cache.gate(node).is_none_or(|gate| gate.is_closed) {
+            return work.await;
+        }
+        match Box::pin(timeout(LEND_AFTER, &mut work)).await {
+            Ok(result) => result,
+            Err(_) => Box::pin(self.lending_token(node, work)).await,
+        }
+    }
+
     /// Makes a change, but not between the two halves of another mount's write.
     pub(crate) async fn between_writes<T>(&self, node: u64, change: impl Future<Output = T>) -> T {
         let mut change = pin!(change);
@@ -281,6 +307,7 @@ impl Context {
                 .close_gate(device, Inode { node, generation })
                 .await;
             if let Err(error) = &closed
+                && error.kind() != ErrorKind::WouldBlock
                 && cx.cache.gate(node).is_some()
             {
                 cx.gates.note_failure(error);

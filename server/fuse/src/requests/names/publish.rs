@@ -104,6 +104,7 @@ impl Context {
         let data = Self::data(attributes);
         if let Some(data) = data {
             self.mappings.size_sent(node, data);
+            self.cache.note_mode(node, attributes.mode);
         }
 
         let lease = if may_cache {

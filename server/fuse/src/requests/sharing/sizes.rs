@@ -77,22 +77,24 @@ impl Context {
         }
     }
 
-    /// Like `push_size`, for a request of this length that may be the first half of a buffered
+    /// Like `push_size`, for a request with these bytes that may be the first half of a buffered
     /// write. A push lends the token, and another node could then write between the halves.
-    pub(crate) async fn push_size_of_half(&self, file: Ino, writer: Thread, length: u64) {
+    pub(crate) async fn push_size_of_half(&self, file: Ino, writer: Thread, bytes: Range<u64>) {
         if self.followed.get(file.0).is_none() {
             return;
         }
 
-        match Box::pin(writer.write_length()).await {
-            Some(whole) if whole > length => {}
-            Some(_) => self.push_size(file).await,
+        let page = linux::page_bytes();
+        let ends_first_page = bytes.end - bytes.start < page && bytes.end.is_multiple_of(page);
+        match Box::pin(writer.written_bytes()).await {
+            Some(whole) if whole.start <= bytes.start && bytes.end < whole.end => {}
             // Most likely a second half follows, and pushes.
-            None => {
+            None if ends_first_page => {
                 let cx = self.for_request();
                 let question = Question::Size { is_blocking: false };
                 self.spawn_until_stop(async move { cx.ask_followers(file, question).await });
             }
+            _ => self.push_size(file).await,
         }
     }
 

@@ -13,9 +13,10 @@ use harness::sys::{self, Mapping};
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Read};
-use std::os::unix::fs::FileExt;
+use rustix::fs::{AtFlags, StatxFlags, statx};
+use std::fs::{self, File, Permissions};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
@@ -363,7 +364,7 @@ fn no_token_waits_for_a_stuck_write() {
         let file = &file;
         scope.spawn(move || {
             tell.send(nix::unistd::gettid()).expect("the test waits");
-            buffer.write_to(file).expect("the near write");
+            buffer.write_to(0, file, 0).expect("the near write");
         });
         let call = format!("/proc/self/task/{}/syscall", told.recv().expect("its id"));
         let is_writing = |text: String| text.starts_with(&format!("{} ", libc::SYS_pwrite64));
@@ -386,4 +387,135 @@ fn no_token_waits_for_a_stuck_write() {
         assert_eq!(&fs::read(path).expect("a read")[..7], b"nearfar");
     }
     assert!(is_cached(&cluster, &file), "the gate works again");
+}
+
+/// The attributes that the kernel has, without a request.
+fn cached_attributes(file: &File) -> rustix::fs::Statx {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    statx(file, "", flags, StatxFlags::BASIC_STATS).expect("its attributes")
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_cut_off_writer_can_be_killed() {
+    let cluster = always_cached(&Options::default());
+    let path = cluster.mount(1).join("file");
+    let script = r#"
+import os, sys, threading, time
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+direct = os.open(sys.argv[1], os.O_RDWR | os.O_APPEND)
+os.write(fd, b"one"), os.fsync(fd), print(flush=True), input()
+threading.Thread(target=os.pread, args=(direct, 3, 0)).start()
+time.sleep(1), print(flush=True), os.write(fd, b"two")
+"#;
+    let mut writer = Command::new("python3")
+        .args(["-c", script])
+        .arg(&path)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it starts");
+    let mut lines = BufReader::new(writer.stdout.take().expect("a pipe")).lines();
+    lines.next().expect("it has written").expect("a line");
+
+    // The direct read begins a closing, which finds no token.
+    cluster.verb("pause", &[2, 3]);
+    cluster.wait_status(1, "the cut", Duration::from_secs(30), |status| {
+        status["problems"].to_string().contains("cut_off")
+    });
+    writeln!(writer.stdin.as_ref().expect("a pipe")).expect("it reads");
+    lines.next().expect("it writes again").expect("a line");
+    sleep(Duration::from_millis(300));
+
+    writer.kill().expect("a signal");
+    let begun = clock();
+    let mut has_ended = || writer.try_wait().expect("its state").is_some();
+    while !has_ended() && clock() - begun < Duration::from_secs(15) {
+        sleep(Duration::from_millis(10));
+    }
+    let has_ended = has_ended();
+    cluster.verb("resume", &[2, 3]);
+    writer.wait().expect("it ends");
+    assert!(has_ended, "the writer waits for the cluster");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn refused_writes_leave_the_mappings() {
+    let cluster = RealCluster::up(&Options::default());
+    let volume = take_directory(&cluster, 1, "volume");
+    let file = File::create_new(volume.join("sparse")).expect("a file");
+    file.set_len(1 << 20).expect("a size");
+    let mapping = Mapping::new(&file, PAGE, false).expect("a mapping");
+    assert_eq!(mapping.load(0, 7).expect("a load"), [0; 7]);
+
+    sh(&volume, "fallocate -l 20M big");
+    let shown = volume.display().to_string();
+    pulsar(&cluster, 1, &["quota", "set", &shown, "--size", "10M"]);
+    let refused = file
+        .write_all_at(b"REFUSED", 0)
+        .expect_err("the quota is used up");
+    assert_eq!(refused.raw_os_error(), Some(libc::EDQUOT));
+    soon("the bytes are gone", || {
+        mapping.load(0, 7).expect("a load") == [0; 7]
+    });
+}
+
+/// semantics.md: "A write, truncation, `copy_file_range` or change of owner removes"
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_kernel_loses_cleared_set_id_bits() {
+    let cluster = always_cached(&Options::default());
+    let file = filled(&cluster.mount(1).join("program"));
+    let mode = Permissions::from_mode(0o4777);
+    file.set_permissions(mode).expect("a mode");
+
+    sys::as_user(1234, || file.write_all_at(b"x", 0)).expect("a write");
+    assert_eq!(file.metadata().expect("its mode").mode() & 0o7777, 0o777);
+    assert_eq!(cached_attributes(&file).stx_mode & 0o7777, 0o777);
+}
+
+/// The kernel also splits a write where a page of its buffer is absent.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn split_writes_push_their_size_once() {
+    const HALF: usize = 100;
+    let cluster = always_cached(&Options::default());
+    let [near, far] = [1, 2].map(|node| cluster.mount(node).join("file"));
+    let file = File::create_new(&near).expect("a file");
+    let follower = sys::open(&far, true, 0).expect("it opens");
+    let source = sys::memory_file().expect("a file");
+    source.set_len(2 * PAGE as u64).expect("a size");
+
+    let mut size = 0;
+    let mut turns = Vec::new();
+    for is_split in [false, true].repeat(5) {
+        let mut buffer = Mapping::private(&source, PAGE + HALF).expect("a mapping");
+        let present = if is_split { HALF } else { 2 * HALF };
+        buffer
+            .store(PAGE - HALF, &vec![1; present])
+            .expect("a store");
+
+        let before = Counts::read(&cluster);
+        size += buffer
+            .write_to(PAGE - HALF, &file, size as i64)
+            .expect("a write");
+        assert_eq!(cached_attributes(&follower).stx_size, size as u64);
+        let counts = Counts::read(&cluster).since(&before);
+        turns.push((
+            counts.meter("files", "write"),
+            counts.meter("tokens", "give up a token"),
+        ));
+    }
+
+    // Each push takes the token to the follower and back.
+    eprintln!("{turns:?}");
+    let least = |writes| {
+        turns
+            .iter()
+            .filter(|turn| turn.0 == writes)
+            .map(|turn| turn.1)
+            .min()
+    };
+    assert!(least(2) <= least(1), "{turns:?}");
 }
