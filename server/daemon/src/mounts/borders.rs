@@ -15,8 +15,9 @@ use super::{Mounts, table};
 use crate::process::Process;
 use failure::{Context, Outcome, bail};
 use fuse::ServeOptions;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, killpg};
 use nix::time::{ClockId, clock_gettime};
+use nix::unistd::Pid;
 use reports::borders::{Border, BorderOrder, Protocol, SharedDirectory};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -135,6 +136,20 @@ impl FileServer {
         };
         self.border.shares.iter().map(convert).collect()
     }
+}
+
+/// Kills the server of a mount, if that has a note. Samba has a process for each client, and these
+/// are in the group of its first one.
+pub(super) fn kill_server(dir: &Path) -> Outcome<()> {
+    let server = linux::look::patiently(|| FileServer::read(dir)).ok();
+    let Some(process) = server.and_then(|server| server.process()) else {
+        return Ok(());
+    };
+    if linux::look::patiently(|| process.alive()).is_ok_and(|is_alive| is_alive) {
+        // This fails for a server that leads no group.
+        let _ = killpg(Pid::from_raw(process.pid), Signal::SIGKILL);
+    }
+    process.signal(Signal::SIGKILL)
 }
 
 /// Removes the mount of a file server, with its directory and its note. The removal of the
@@ -314,10 +329,7 @@ impl Mounts {
     pub(super) async fn end_file_server(&self, dir: &Path) -> Outcome<()> {
         let _parent = self.borders.lock().await;
         let _holds = self.holds().await;
-        let server = FileServer::read(dir).ok();
-        if let Some(process) = server.and_then(|server| server.process()) {
-            process.signal(Signal::SIGKILL)?;
-        }
+        kill_server(dir)?;
         block_in_place(|| remove(dir))
     }
 

@@ -19,6 +19,7 @@
 //!   *unserved*: the keeper answers with `ENOTCONN` until a daemon comes, or the mount is gone.
 //! - A keeper shares the daemon's descriptor, so a crash fails no request by itself. If programs
 //!   cannot wait, the keeper lists the inner mounts (`covers`), and then closes that descriptor.
+//! - A keeper kills a file server before it answers any request of that server's mount.
 //! - The keeper of an unserved mount leaves a note of the changes that are lost.
 //! - A keeper leaves a list of the units that have got `EIO` from it. They may have failed before
 //!   the next daemon could see them.
@@ -30,6 +31,7 @@
 use super::covers;
 use super::loss_notes::Note;
 use super::state_files::StateFiles;
+use crate::mounts::{Remembered, borders};
 use crate::process::Process;
 use crate::settings::Settings;
 use crate::units::{self, BlockedUnits};
@@ -472,6 +474,7 @@ impl Holding<'_> {
                 return Ok(());
             }
 
+            self.kill_file_server();
             self.check_socket()?;
 
             let MountFds {
@@ -493,6 +496,17 @@ impl Holding<'_> {
             }
             let _ = std::fs::remove_file(unserved_mark_of(self.path));
             suspects = held_requests.close()?;
+        }
+    }
+
+    /// A file server would pass this keeper's answers on to its clients, who should wait for the
+    /// next server instead. Its supervisor kills it too, but may come too late.
+    fn kill_file_server(&self) {
+        if let Ok(mounted) = serde_json::from_slice::<Remembered>(&self.mount_fds.label)
+            && mounted.source().has_border
+            && let Err(failure) = borders::kill_server(&mounted.dir)
+        {
+            let _ = writeln!(io::stderr(), "{NAME}: {failure}");
         }
     }
 

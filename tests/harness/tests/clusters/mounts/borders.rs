@@ -302,9 +302,6 @@ fn the_border_outlives_its_daemon() {
     let queued = format!("new requests to {} stay", server.dir.display());
     let log = sh(cluster.dir(), "cat state/n1/data/pulsard.log");
     assert!(log.contains(&queued), "{log}");
-    cluster.verb("crash", &[1]);
-    cluster.start(&[1]);
-    check(&server);
 
     // An open file does not keep the mount of a server that has ended.
     let dir = server.dir.clone();
@@ -327,6 +324,17 @@ fn the_border_outlives_its_daemon() {
     );
     soon("the server goes with its mount", || {
         server.process.try_wait().expect("a child").is_some()
+    });
+
+    // Its clients must not get the errors of a crash, so its end cannot wait for a supervisor.
+    server = Server::start(&cluster, 1, "nfs", &shares, 0);
+    cluster.verb("crash", &[1]);
+    soon("the server goes with a crashed daemon", || {
+        server.process.try_wait().expect("a child").is_some()
+    });
+    cluster.start(&[1]);
+    soon("the next daemon removes its mount", || {
+        fs::read_dir(dir.with_file_name("")).is_ok_and(|entries| entries.count() == 0)
     });
 }
 
