@@ -13,7 +13,7 @@ use crate::spec::{Protocol, Share};
 use crate::store::SHARES_NAME;
 use core::net::IpAddr;
 use failure::Outcome;
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -200,6 +200,19 @@ fn enter_home(mounts: &[(String, &str)]) -> io::Result<()> {
         let place = home(name);
         fs::create_dir(&place)?;
         mount(Some(&**source), &place, NOTHING, MsFlags::MS_BIND, NOTHING)?;
+    }
+    drop_other_mounts()
+}
+
+/// Unless the machine's mounts are shared, as systemd makes them, no unmount would reach the copies
+/// in this namespace. They would keep their file systems in use for as long as the server runs.
+fn drop_other_mounts() -> io::Result<()> {
+    let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
+    for copy in linux::mounts::of_pulsar()? {
+        if !copy.dir.starts_with(HOME) {
+            // It fails for a mount that has gone with the one above it.
+            let _ = umount2(&copy.dir, flags);
+        }
     }
     Ok(())
 }

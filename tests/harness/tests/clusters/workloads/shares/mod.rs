@@ -415,7 +415,16 @@ fn bad_shares_are_refused() {
     assert!(!on(&cluster, 3, "fs list").contains("pulsar."));
 
     on(&cluster, 3, "volume create db --size 10M");
+
+    // The server keeps no other file system in use.
+    sh(cluster.dir(), "mkdir state/spare");
+    let spare = cluster.dir().join("state/spare");
+    on(&cluster, 1, "fs create spare");
+    on(&cluster, 1, &format!("mount spare {}", spare.display()));
     on(&cluster, 3, &format!("share add dev:/www {NFS}"));
+    sh(cluster.dir(), "umount state/spare");
+    on(&cluster, 1, "fs delete spare --yes");
+
     for (arguments, why) in [
         (format!("dev:/other --name WWW {SMB}"), "exists"),
         (format!("dev:/www/inner {NFS}"), "contains the other"),
