@@ -9,14 +9,14 @@ use super::{CONTROL_VARIABLE, needs, nfs, smb};
 use crate::name::Name;
 use crate::programs::shell::errors::{failed, printed_by};
 use crate::shares::ServerPlan;
-use crate::spec::{Protocol, Share};
+use crate::spec::{Accounts, Protocol, Share};
 use crate::store::SHARES_NAME;
 use core::net::IpAddr;
 use failure::Outcome;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, User};
 use reports::borders::{Border, BorderOrder, SharedDirectory};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -229,10 +229,29 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     written.map_err(failed(format!("cannot write {}", path.display())))
 }
 
+/// Samba finds a user's id by the name alone. Where this node has given that name another id, the
+/// user would get somebody else's files. Samba itself refuses a user whom the node does not know.
+fn admissible(accounts: &Accounts) -> Accounts {
+    let mut admitted = accounts.clone();
+    admitted.retain(|name, account| {
+        let own = User::from_name(&name.to_string()).ok().flatten();
+        let Some(other) = own.filter(|own| own.uid.as_raw() != account.uid) else {
+            return true;
+        };
+        eprintln!(
+            "{name} cannot log in, because this node has the id {} for that user, and not {}; \
+             correct that, and run 'pulsar share passwd {name}' again",
+            other.uid, account.uid
+        );
+        false
+    });
+    admitted
+}
+
 fn write_settings(plan: &ServerPlan) -> io::Result<()> {
     if plan.server.protocol == Protocol::Smb {
         let path = home(PRIVATE).join("smbpasswd");
-        replace(&path, &settings::passwords(&plan.accounts))?;
+        replace(&path, &settings::passwords(&admissible(&plan.accounts)))?;
     }
     replace(&home(SETTINGS), &settings::text(&plan.server))
 }

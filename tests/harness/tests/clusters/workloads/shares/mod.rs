@@ -309,6 +309,15 @@ fn a_later_ganesha_serves_too() {
     succeeds(command, 2 * LIMIT);
 }
 
+/// Sets a password on a node that has another id for the user than the server's node.
+const OTHER_ID: &str = "
+import ctypes
+open('state/passwd', 'w').write('bin:x:4711:4711::/:/bin/false\\n')
+assert ctypes.CDLL(None).unshare(0x20000) == 0  # CLONE_NEWNS
+subprocess.check_call('mount --make-rslave / && mount -B state/passwd /etc/passwd', shell=True)
+pulsar('share passwd bin <<END\\nfourth\\nEND')
+";
+
 /// Two clients stay connected while one of their shares is removed.
 const SMB_REMOVAL: &str = "
 def connect(share):
@@ -377,6 +386,8 @@ fn smb_users_get_only_their_rights() {
     says("office", login, &format!("get {version}/notes -"), "old");
 
     python(&cluster, SMB_REMOVAL);
+    python(&cluster, OTHER_ID);
+    says("office", "bin%fourth", "ls", "LOGON_FAILURE");
     on(&cluster, 3, "share passwd daemon --delete");
     says("office", login, "ls", "LOGON_FAILURE");
 }
