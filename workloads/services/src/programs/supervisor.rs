@@ -733,6 +733,9 @@ impl Supervisor {
         };
 
         *self.starts.entry(member.name.clone()).or_default() += 1;
+        // A start reads the newest settings, so it makes up for a failed reload.
+        self.reloads
+            .retain(|name, (_, result)| *name != member.name || result.is_ok());
         out.push(Action::Start(Box::new(member.clone())));
         let late = [&self.orders.late, &self.failures.late]
             .into_iter()

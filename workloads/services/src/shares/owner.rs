@@ -28,6 +28,8 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 /// The fault of a share whose directory has ended.
 pub(super) const GONE: &str =
     "its directory was removed, or made anew by a restore or by a move across a quota";
+/// The fault of all shares after a failed reload. Their server may admit clients that it must not.
+const OUTDATED: &str = "its server has failed to reload, and may still have the old settings";
 
 /// When to probe a server, and when to believe a fault.
 struct Probes {
@@ -91,7 +93,12 @@ impl Services {
             current.take_if(|probes| probes.reloads != reloads);
             let probes = current.get_or_insert_with(|| Probes::after(reloads));
             if Instant::now() >= probes.next {
-                let faults = Box::pin(self.probe_shares(service)).await;
+                let mut faults = Box::pin(self.probe_shares(service)).await;
+                if let Some((_, Err(_))) = progress.reloads.get(group) {
+                    for fault in faults.values_mut() {
+                        fault.get_or_insert_with(|| OUTDATED.into());
+                    }
+                }
                 if probes.accept(faults.values().any(Option::is_some)) {
                     *serving.lock() = Some(Serving { reloaded, faults });
                 }

@@ -398,6 +398,28 @@ server = socket.create_server(('', 2049))
 print(pulsar('share add dev:/www --nfs 10.77.0.0/24 --ip 10.77.0.102 --on n3 2>&1 || :'))
 ";
 
+/// `status` must not call a server well that still has its old settings.
+fn miss_a_reload(cluster: &RealCluster) {
+    let signal = |name: &str| {
+        let pid = r"ss -Hltnp src 10.77.0.102:2049 | sed 's/.*pid=\([0-9]*\).*/\1/'";
+        inside(cluster, 1, &format!("kill -{name} $({pid})"));
+    };
+    on(cluster, 3, &format!("ha set {NFS_SERVER} start_time=1s"));
+    signal("STOP");
+    refuse(cluster, &format!("ha reload {NFS_SERVER}"), "the reload");
+    signal("CONT");
+    soon("status knows of the failure", || {
+        let fault = shares(cluster)[0]["fault"].to_string();
+        fault.contains("old settings")
+    });
+
+    on(cluster, 3, &format!("ha set {NFS_SERVER} start_time=60s"));
+    on(cluster, 3, &format!("ha restart {NFS_SERVER}"));
+    soon("the share is served", || {
+        shares(cluster)[0]["state"] == "serving"
+    });
+}
+
 #[test]
 #[ignore = "needs root, /dev/fuse and NFS-Ganesha"]
 fn bad_shares_are_refused() {
@@ -457,6 +479,7 @@ fn bad_shares_are_refused() {
         refuse(&cluster, line, "pulsar share remove www");
     }
 
+    miss_a_reload(&cluster);
     refuse(&cluster, "share remove dev:/www", "name of the share");
 
     on(&cluster, 3, &format!("ha stop {NFS_SERVER}"));
