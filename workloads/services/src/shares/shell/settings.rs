@@ -52,9 +52,12 @@ pub(super) fn text(server: &FileServer) -> String {
     text
 }
 
-/// `Dir_Chunk` switches off a cache that would miss the changes of other nodes. The owner and the
-/// scope tell a client that the next node is the same server. In a container, Ganesha 6 starts only
-/// with the last setting of its core, which earlier versions skip with a warning.
+/// - In a container, Ganesha 6 starts only with the last setting of its core, which earlier
+///   versions skip with a warning.
+/// - `Dir_Chunk` switches off a cache that would miss the changes of other nodes.
+/// - The rest of that block closes idle files. Ganesha 4 would keep each written one open, so a
+///   node could neither free its space nor restore it.
+/// - The owner and the scope tell a client that the next node is the same server.
 fn ganesha_core(FileServer { name, ip, .. }: &FileServer) -> String {
     format!(
         r#"NFS_CORE_PARAM {{
@@ -63,7 +66,10 @@ fn ganesha_core(FileServer { name, ip, .. }: &FileServer) -> String {
     Allow_Set_Io_Flusher_Fail = true;
 }}
 NFS_KRB5 {{ Active_krb5 = false; }}
-MDCACHE {{ Dir_Chunk = 0; }}
+MDCACHE {{
+    Dir_Chunk = 0;
+    FD_LWMark_Percent = 0; LRU_Run_Interval = 5; Reaper_Work_Per_Lane = 1000;
+}}
 NFSv4 {{
     RecoveryBackend = fs; RecoveryRoot = "{HOME}/{STATE}/{STATE_NUMBER}/{name}";
     Server_Owner = "pulsar-{name}"; Server_Scope = "pulsar-{name}";

@@ -216,6 +216,8 @@ pulsar('share remove uploads')
 assert refusal(lambda: client.get(uploads, 'file')) == STALE
 client.write(file, 0, b'still open')
 assert client.sessions == 1
+client.commit(file)
+client.close(file)
 
 # A removed file stays usable, but one that has left the share does not.
 removed, moved = (client.open(top, name, write=True) for name in ('removed', 'moved'))
@@ -232,6 +234,12 @@ assert refusal(lambda: root.put(root.find('all'), 'file', b'')) == ROFS
 
 pulsar('share add dev:/uploads --nfs 10.77.0.9 --ip 10.77.0.104 --on n1')
 assert refusal(lambda: Client('10.77.0.104').find('uploads'))
+
+# The server lets go of a file that its client has closed.
+pulsar('snapshot create dev closed')
+open('n3/site/open', 'w').write('changed')
+restore = 'snapshot restore dev closed /site/open --yes >&2 && echo done || sleep 1'
+assert any(pulsar(restore) for _ in range(30))
 ";
 
 /// A program has the client's lock between two servers, so the reclaim fails.

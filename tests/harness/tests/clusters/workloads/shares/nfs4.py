@@ -173,6 +173,9 @@ class Client:
         """The server confirms that the data is durable."""
         self.call(lambda: [putfh(file.handle), (words(38, 0) + file.state[4:] + words(0, offset, 2) + opaque(data), NOTHING)])
 
+    def commit(self, file):
+        self.call(lambda: [putfh(file.handle), (words(5, 0, 0, 0), NOTHING)])
+
     def read(self, file):
         result = lambda reader: reader.take(4) and reader.opaque()
         return self.call(lambda: [putfh(file.handle), (words(25, 0) + file.state[4:] + words(0, 0, 65536), result)])[1]
