@@ -90,21 +90,17 @@ impl Note {
             generation: *generation,
             ..LostFile::default()
         };
+        let fs = mounted.source().fs;
         let loss = Loss::of(
             now_ms(),
             cause_in(mount_state),
-            &mounted.fs,
+            fs,
             unsaved.iter().map(file).collect(),
         );
 
         // A daemon crashes only once, and all its mount states of a file system have the same
         // inodes.
-        let identity = format!(
-            "{} {} {:?}",
-            mounted.fs,
-            mount_state.signature(),
-            unsaved.keys()
-        );
+        let identity = format!("{fs} {} {:?}", mount_state.signature(), unsaved.keys());
         (!unsaved.is_empty()).then(|| Note::new(&identity, loss))
     }
 

@@ -328,11 +328,18 @@ fn the_border_outlives_its_daemon() {
 
     // Its clients must not get the errors of a crash, so its end cannot wait for a supervisor.
     server = Server::start(&cluster, 1, "nfs", &shares, 0);
+    let hold = cluster.hold_write_behind(1);
+    let unsynced = open(server.dir.join("1/file"));
+    unsynced.write_all_at(b"lost", 0).expect("a write");
     cluster.verb("crash", &[1]);
+    drop(hold);
     soon("the server goes with a crashed daemon", || {
         server.process.try_wait().expect("a child").is_some()
     });
     cluster.start(&[1]);
+    let losses = cluster.pulsar(1, &["losses"]).expect("a list").text;
+    assert_eq!(losses.matches("is lost").count(), 1, "{losses}");
+    assert!(losses.contains("file system dev and"), "{losses}");
     soon("the next daemon removes its mount", || {
         fs::read_dir(dir.with_file_name("")).is_ok_and(|entries| entries.count() == 0)
     });
