@@ -98,6 +98,15 @@ impl Context {
         }
     }
 
+    /// Returns if the fetch of a file's stores takes long, and there are none. It needs the inode's
+    /// lock, which a slow write may hold. The write-backs that had begun have arrived by then.
+    pub(crate) async fn until_sync_is_needless(&self, node: u64) {
+        sleep(CLOSE_WAIT_MAX).await;
+        if !self.has_only_clean_pages(node).await {
+            std::future::pending().await
+        }
+    }
+
     /// Whether a file has a gate, and surely no store into a mapping that only the kernel knows.
     /// Its pages then need no purge for that, and are worth the question.
     pub(crate) async fn has_only_clean_pages(&self, node: u64) -> bool {

@@ -143,9 +143,16 @@ impl Context {
     /// Returns when the file has all that programs have stored into its mappings, or the mount has
     /// reported their loss.
     pub(crate) async fn fetch_stores(&self, node: u64) {
-        if self.may_have_dirty_pages(node)
-            && let Err(error) = self.sync_through_mount(node).await
-        {
+        if !self.may_have_dirty_pages(node) {
+            return;
+        }
+
+        let synced = tokio::select! {
+            biased;
+            synced = self.sync_through_mount(node) => synced,
+            () = Box::pin(self.until_sync_is_needless(node)) => Ok(()),
+        };
+        if let Err(error) = synced {
             tracing::debug!(node, %error, "a purge must fetch the stores into a mapping");
             self.invalidator.launder(vec![node]).await;
         }

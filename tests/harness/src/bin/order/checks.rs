@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Barrier;
 use std::sync::atomic::Ordering::SeqCst;
-use std::thread::scope;
+use std::thread::{scope, sleep};
 use std::time::Duration;
 
 pub(crate) const PAGE: u64 = 4096;
@@ -17,6 +17,8 @@ const OVERLAP_BYTES: usize = 200;
 const OVERLAP_AT: u64 = PAGE - 100;
 /// A write that takes so long may have met a failure, and has lost its token then.
 const DELAYED: Duration = Duration::from_millis(500);
+/// After a crash of its daemon, a kernel may use its cache for up to 1 s.
+const AFTER_CRASH: Duration = Duration::from_millis(1100);
 
 pub(crate) fn evict(file: &File) -> io::Result<()> {
     let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
@@ -139,10 +141,14 @@ pub(crate) fn compare_times(run: &Run) {
         let mut last = (0, 0);
         while run.goes_on() {
             let grows = dice.below(4) == 0;
-            let (_, writer) = pick(&mut dice);
+            let (side, writer) = pick(&mut dice);
+            let began = clock();
             writer.write_all_at(b"x", if grows { size } else { 0 })?;
             run.sync(writer)?;
             size += u64::from(grows);
+            if run.args.failures && side == Side::Far {
+                sleep(AFTER_CRASH.saturating_sub(clock() - began));
+            }
             for _ in 0..dice.below(16) {
                 near.read_exact_at(&mut [0], size - 1)?;
             }

@@ -96,7 +96,8 @@ fn repeat_meanwhile(mut round: impl FnMut()) {
     }
 }
 
-/// semantics.md: "Cached files keep one order on all nodes"
+/// semantics.md: "All nodes see one order of the operations on a file, and one order of the
+/// changes to the names in a directory."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn cached_writes_keep_one_order() {
@@ -461,7 +462,6 @@ fn refused_writes_leave_the_mappings() {
     });
 }
 
-/// semantics.md: "A write, truncation, `copy_file_range` or change of owner removes"
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn the_kernel_loses_cleared_set_id_bits() {
@@ -509,7 +509,6 @@ fn split_writes_push_their_size_once() {
     }
 
     // Each push takes the token to the follower and back.
-    eprintln!("{turns:?}");
     let least = |writes| {
         turns
             .iter()
@@ -517,5 +516,5 @@ fn split_writes_push_their_size_once() {
             .map(|turn| turn.1)
             .min()
     };
-    assert!(least(2) <= least(1), "{turns:?}");
+    assert!(least(2).is_some() && least(2) <= least(1), "{turns:?}");
 }
