@@ -307,7 +307,11 @@ fn files_of_one_node_are_cached() {
     fs::write(near.join("database"), database).expect("a file");
     soon("the writer has gone", || {
         let opened = sys::open(&near.join("database"), true, 0).expect("it opens");
-        let read = || (0..100).for_each(|_| opened.read_exact_at(&mut [0], 0).expect("a read"));
+        let read = || {
+            for _ in 0..100 {
+                opened.read_exact_at(&mut [0], 0).expect("a read");
+            }
+        };
         requests_of(&cluster, read) < 50
     });
 
