@@ -616,8 +616,15 @@ impl ResourceGroup<'_> {
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            // A revert is no fault of the service or its node.
-            if why != Reason::Reverted {
+            // systemd starts no keeper during a shutdown, which the last survey may have missed.
+            if matches!(why, Reason::NoSupervisor(_)) {
+                self.services.renew_survey(Duration::ZERO).await;
+                last.is_leaving |= self.services.means().survey.is_shutting_down;
+            }
+
+            // Neither that nor a revert is a fault of the service or its node.
+            let is_refused = matches!(why, Reason::NoSupervisor(_)) && last.is_leaving;
+            if why != Reason::Reverted && !is_refused {
                 last.failures.count += 1;
                 last.failures.last = Some((self.name.clone(), why.clone()));
                 last.has_given_up = true;
