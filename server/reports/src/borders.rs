@@ -51,7 +51,8 @@ pub enum BorderOrder {
         /// A process that lives as long as the server. The mount ends with it. If the mount breaks,
         /// the daemon kills this process.
         server_pid: u32,
-        /// How long clients may reclaim the locks that they had from the previous server.
+        /// How long clients may reclaim the locks that they had from the previous server. The time
+        /// begins when the server first looks a share up.
         grace_s: u32,
     },
     /// Replaces the shares of a mount.

@@ -39,6 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the nodes hear that an NFS server runs. They forget the locks before the previous
 /// time, so this must exceed the time from a server's first release of a lock to its exit.
 const RUNS_INTERVAL: Duration = Duration::from_secs(60);
+/// A supervisor ends a server that has not begun to serve within this time.
+const START_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The contents of a note.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,7 +53,9 @@ pub(super) struct FileServer {
     pid: i32,
     /// See [`Process::started`].
     started: u64,
-    /// The end of the grace period, as the time since the boot.
+    /// The length of the grace period.
+    grace: Duration,
+    /// Its latest end, as the time since the boot.
     grace_until: Duration,
 }
 
@@ -124,8 +128,9 @@ impl FileServer {
         self.border.protocol == Protocol::Nfs
     }
 
-    fn is_in_grace(&self) -> bool {
-        since_boot() < self.grace_until
+    /// Ganesha begins its grace period just before it opens its shares, however slowly it starts.
+    fn is_in_grace(&self, border: &fuse::Border) -> bool {
+        since_boot() < self.grace_until && border.used_for() < self.grace
     }
 
     fn shares(&self) -> Vec<fuse::Share> {
@@ -245,7 +250,8 @@ impl Mounts {
             boot: linux::boot_id().context(what)?.into(),
             pid: process.pid,
             started: process.started,
-            grace_until: now + grace,
+            grace,
+            grace_until: now + START_TIME_MAX + grace,
         };
         server.write()?;
 
@@ -337,9 +343,9 @@ impl Mounts {
     pub(super) fn add_border(&self, dir: &Path, options: &mut ServeOptions) -> Outcome<FileServer> {
         let what = || format!("cannot read {}", note_of(dir).display());
         let server = FileServer::read(dir).context(what)?;
-        let border = fuse::Border::new(server.is_nfs());
+        let border = Arc::new(fuse::Border::new(server.is_nfs()));
         border.set_shares(server.shares());
-        options.border = Some(Arc::new(border));
+        options.border = Some(border.clone());
         // No server calls `sync`.
         options.on_sync_trouble = None;
         if !server.is_nfs() {
@@ -348,12 +354,12 @@ impl Mounts {
 
         let lease = options.lifetime.clone();
         options.lifetime = Arc::new(move || lease().min(fuse::Border::LIFETIME));
-        let own = Arc::new((self.node.mounts.clone(), server.clone()));
+        let own = Arc::new((self.node.mounts.clone(), server.clone(), border));
         options.confirm_lock = Arc::new(move |lock| {
             let own = own.clone();
             Box::pin(async move {
-                let (topic, server) = &*own;
-                if !server.is_in_grace() {
+                let (topic, server, border) = &*own;
+                if !server.is_in_grace(border) {
                     topic.server_locks(&server.service).await;
                 } else if topic.has_rival(&server.service, lock).await {
                     let service = &server.service;

@@ -19,7 +19,7 @@ use foldhash::HashMap;
 use fs::{Attributes, FsError, SetAttributes};
 use fuser::{Errno, FileHandle, INodeNo, LockType, OpenAccMode, OpenFlags, WriteFlags};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -42,6 +42,8 @@ pub struct Share {
 pub struct Border {
     is_nfs: bool,
     round: Mutex<Arc<Round>>,
+    /// When the server has first looked a share up.
+    first_use: OnceLock<Instant>,
 }
 
 /// The verdicts of a short time. They end together, which also bounds their number. A walk that
@@ -73,6 +75,7 @@ impl Border {
         Border {
             is_nfs,
             round: Round::new(Arc::default()).into(),
+            first_use: OnceLock::new(),
         }
     }
 
@@ -80,6 +83,17 @@ impl Border {
     pub fn set_shares(&self, mut shares: Vec<Share>) {
         shares.sort_by_key(|share| share.number);
         *self.round.lock() = Round::new(shares.into());
+    }
+
+    /// The time since this daemon has first seen the server look a share up.
+    pub fn used_for(&self) -> Duration {
+        self.first_use
+            .get()
+            .map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    fn note_use(&self) {
+        self.first_use.get_or_init(Instant::now);
     }
 
     fn round(&self) -> Arc<Round> {

@@ -105,6 +105,9 @@ impl ShareList<'_> {
         let Some(&share) = shares.iter().find(has_name) else {
             return reply.error(Errno::ENOENT);
         };
+        if let Some(border) = &fuse.context.border {
+            border.note_use();
+        }
 
         let reply = EntryReply::new(reply, request.pid());
         operation!(fuse, request, LOOKUP, |cx, start, thread| {

@@ -408,4 +408,12 @@ fn only_locks_without_rivals_are_reclaimed() {
     let (server, file) = start(1, GRACE_S);
     assert_eq!(handle(server.dir.join("1/file")), before);
     assert_eq!(refused(&file), [4]);
+
+    // The grace period waits for a server that starts slowly.
+    drop((file, server));
+    let server = Server::start(&cluster, 1, "nfs", &shares, 3);
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    let file = open(server.dir.join("1/file"));
+    assert_eq!(errno(lock(&file, LockMode::Write, 4, 1)), Some(EAGAIN));
+    soon("the end of the grace period", || refused(&file).is_empty());
 }

@@ -4,7 +4,9 @@
 //! files, and becomes the server. The daemon removes the mounts when this process has ended, and
 //! the files end with the namespace. So nothing is left behind, however the server ends.
 
-use super::settings::{self, FILES, GRACE_S, HOME, PRIVATE, SETTINGS, STATE, STATE_NUMBER, WORK};
+use super::settings::{
+    self, FILES, GRACE_S, HOME, LEASE_S, PRIVATE, SETTINGS, STATE, STATE_NUMBER, WORK,
+};
 use super::{CONTROL_VARIABLE, needs, nfs, smb};
 use crate::name::Name;
 use crate::programs::shell::errors::{failed, printed_by};
@@ -28,8 +30,8 @@ use std::time::Duration;
 
 /// Lists the shares that the server has got last.
 const SERVED: &str = "served.json";
-/// The mount's rule for locks outlasts the grace period by the time of Ganesha's start.
-const START_S: u32 = 5;
+/// Ganesha ends an expired grace period in a task that runs twice in each lease.
+const GRACE_LAG_S: u32 = LEASE_S.div_ceil(2);
 /// The pause between two attempts of a reload.
 const RETRY: Duration = Duration::from_millis(250);
 const NOTHING: Option<&str> = None;
@@ -134,7 +136,7 @@ fn start(daemon: &Daemon) -> io::Result<()> {
         let records = PathBuf::from(format!("{state}/{STATE_NUMBER}/{}", server.name));
         fs::create_dir_all(&records).map_err(failed(format!("cannot write to {SHARES_NAME}")))?;
         if has_client(&records)? {
-            grace_s = GRACE_S + START_S;
+            grace_s = GRACE_S + GRACE_LAG_S;
         }
         mounts.push((state, STATE));
     }

@@ -23,7 +23,7 @@ pub(super) const PRIVATE: &str = "private";
 pub(super) const SETTINGS: &str = "server.conf";
 
 /// An NFS client that is silent for this long loses its locks.
-const LEASE_S: u32 = 15;
+pub(super) const LEASE_S: u32 = 15;
 /// After a start, NFS clients have this long to reclaim their locks.
 pub(super) const GRACE_S: u32 = 20;
 /// The id of the user `nobody` and of its group. Ganesha's default is 4294967294, of no user.
