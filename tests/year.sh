@@ -1,6 +1,6 @@
 #!/bin/sh
-# year.sh [MINUTES [PHASE,…]]: lets five nodes live through the troubles of a year without an administrator. It needs root, /dev/fuse
-# and libfaketime. The last phase begins after MINUTES, by default 60. With 0, the phases follow each other at once.
+# year.sh [MINUTES [PHASE,…]]: lets five nodes live through the troubles of a year without an administrator. It needs root, /dev/fuse,
+# libfaketime, PostgreSQL and Samba. The last phase begins after MINUTES, by default 60. With 0, the phases follow each other at once.
 set -eu
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-$PWD/target}

@@ -8,12 +8,13 @@
 //! - One reads and writes *registers*: files with one growing number, which must never be smaller
 //!   in a later read.
 //!
-//! The modules `bulk` and `names` have the other kinds.
+//! The modules `bulk`, `logs` and `names` have the other kinds.
 //!
 //! The load measures the duration of each call. An error is a failure, unless a fault on the node
 //! excuses it.
 
 mod bulk;
+mod logs;
 mod names;
 pub mod watch;
 
@@ -53,6 +54,8 @@ pub enum Kind {
     Trees,
     /// A counter and a log that all nodes change below a file lock.
     Locks,
+    /// Logs that grow on one node, while another one follows them.
+    Logs,
 }
 
 /// The pauses between the steps of each thread. The machine must have enough idle time to show
@@ -109,6 +112,8 @@ struct Node {
     files: Mutex<BTreeMap<u64, u64>>,
     /// The number of the newest acknowledged file.
     newest: AtomicU64,
+    /// The acknowledged length of its log.
+    log_bytes: AtomicU64,
     trees: Mutex<Trees>,
 }
 
@@ -208,6 +213,7 @@ impl Load {
             let register = File::create(first.join(format!("load/register-{node}")))?;
             register.write_all_at(&[0; 8], 0)?;
             register.sync_all()?;
+            logs::prepare(&first, node)?;
         }
 
         names::prepare(&first)?;
@@ -225,6 +231,7 @@ impl Load {
             is_away: AtomicBool::new(false),
             files: Mutex::default(),
             newest: AtomicU64::new(0),
+            log_bytes: AtomicU64::new(0),
             trees: Mutex::default(),
         };
         let shared = Arc::new(Shared {
@@ -251,49 +258,66 @@ impl Load {
             threads: Vec::new(),
         };
         for node in 1..=count {
-            if kinds.contains(&Kind::Small) {
-                load.spawn(format!("the writer on n{node}"), move |shared, name| {
-                    shared.write_files(name, node)
-                });
-                load.spawn(format!("the reader on n{node}"), move |shared, name| {
-                    shared.read_files(name, node)
-                });
-                load.spawn(
-                    format!("the user of registers on n{node}"),
-                    move |shared, name| shared.use_registers(name, node),
-                );
-            }
-
-            if kinds.contains(&Kind::Scatter) {
-                load.spawn(format!("the overwriter on n{node}"), move |shared, name| {
-                    shared.overwrite(name, node)
-                });
-            }
-
-            if kinds.contains(&Kind::Trees) {
-                load.spawn(
-                    format!("the builder of trees on n{node}"),
-                    move |shared, name| {
-                        shared.write_on(node, name, pace.small * 4, |number| {
-                            shared.turn_trees(node, number)
-                        });
-                    },
-                );
-            }
-
-            if kinds.contains(&Kind::Locks) {
-                load.spawn(format!("the counter on n{node}"), move |shared, name| {
-                    shared.write_on(node, name, pace.small * 2, |_| shared.count(node));
-                });
-            }
+            load.spawn_on(node, kinds);
         }
-
         if kinds.contains(&Kind::Pool) {
             load.spawn("the filler of the pool".into(), move |shared, name| {
                 shared.repeat_writing(name, pace.large, |_| shared.breathe(mib));
             });
         }
         Ok(load)
+    }
+
+    /// Starts the threads of one node.
+    fn spawn_on(&mut self, node: usize, kinds: &[Kind]) {
+        let pace = self.shared.pace;
+        if kinds.contains(&Kind::Small) {
+            self.spawn(format!("the writer on n{node}"), move |shared, name| {
+                shared.write_files(name, node)
+            });
+            self.spawn(format!("the reader on n{node}"), move |shared, name| {
+                shared.read_files(name, node)
+            });
+            self.spawn(
+                format!("the user of registers on n{node}"),
+                move |shared, name| shared.use_registers(name, node),
+            );
+        }
+
+        if kinds.contains(&Kind::Scatter) {
+            self.spawn(format!("the overwriter on n{node}"), move |shared, name| {
+                shared.overwrite(name, node)
+            });
+        }
+
+        if kinds.contains(&Kind::Trees) {
+            self.spawn(
+                format!("the builder of trees on n{node}"),
+                move |shared, name| {
+                    shared.write_on(node, name, pace.small * 4, |number| {
+                        shared.turn_trees(node, number)
+                    });
+                },
+            );
+        }
+
+        if kinds.contains(&Kind::Locks) {
+            self.spawn(format!("the counter on n{node}"), move |shared, name| {
+                shared.write_on(node, name, pace.small * 2, |_| shared.count(node));
+            });
+        }
+
+        if kinds.contains(&Kind::Logs) {
+            self.spawn(format!("the logger on n{node}"), move |shared, name| {
+                shared.write_on(node, name, pace.small * 2, |number| {
+                    shared.append_record(node, number)
+                });
+            });
+            self.spawn(format!("the follower on n{node}"), move |shared, name| {
+                let mut follower = None;
+                shared.repeat(name, pace.small, |_| shared.follow_log(node, &mut follower));
+            });
+        }
     }
 
     fn spawn(&mut self, name: String, work: impl FnOnce(&Shared, &str) + Send + 'static) {

@@ -1,10 +1,11 @@
-//! A year in an hour: five nodes carry the soak's load through the troubles of a year, and no
-//! command helps them. `tests/year.sh` runs it.
+//! A year in an hour: five nodes carry the soak's load and some services through the troubles of a
+//! year, and no command helps them. `tests/year.sh` runs it.
 //!
 //! Between the set-up and the last checks, the test only asks for reports. A wrong result does not
 //! end the run, so that one run shows all of them.
 
 mod alerts;
+mod clients;
 mod journal;
 mod machines;
 mod monitor;
@@ -16,6 +17,7 @@ use crate::common::pulsar;
 use crate::disks::healing::{list, on};
 use alerts::Inbox;
 use clap::ValueEnum;
+use clients::Client;
 use harness::LATE;
 use harness::cluster::{Options, RealCluster, clock, logs, sh};
 use harness::load::{Kind, Load, Pace};
@@ -28,14 +30,13 @@ use serde_json::Value;
 use snapshots::Schedule;
 use std::collections::BTreeSet;
 use std::fs;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const NODES: [usize; 5] = [1, 2, 3, 4, 5];
-const DISK_SIZE: &str = "3500M";
-/// In the end, each of the last two disks must hold all mirrors. Without a limit, the full file
-/// system would take all five, and keep each region that the load goes on using.
-const LIMIT: &str = "2G";
+/// The full file system takes all five disks. In the end, each of the last two must hold all that
+/// it has not given back. The load of five nodes keeps about 50 regions, however small its files are.
+const DISK_SIZE: &str = "8G";
 /// The size of each large file of the load.
 const LARGE_MIB: u64 = 32;
 const PACE: Pace = Pace {
@@ -55,6 +56,7 @@ const RECORDS: [&str; 2] = [alerts::MAILS, monitor::SAMPLES];
 /// The order of the fields matters: the cluster must be dropped before its machines.
 struct Year {
     load: Load,
+    clients: Vec<Client>,
     cluster: RealCluster,
     machines: Machines,
     journal: Journal,
@@ -102,11 +104,11 @@ impl Year {
         let cluster = RealCluster::up(&Options {
             nodes: NODES.len(),
             disk_size: DISK_SIZE,
+            netns: true,
             ..Options::default()
         });
         journal.say(&format!("the cluster is in {}", cluster.dir().display()));
 
-        on(&cluster, 1, &format!("fs set dev limit={LIMIT}"));
         sectors::write_old_files(&cluster);
         let schedule = Schedule::with_past(&cluster, length);
         cluster.stop(&NODES);
@@ -114,12 +116,11 @@ impl Year {
         machines::boot(&cluster, &NODES, None);
         cluster.wait_healthy_within(PATIENCE);
 
+        let clients = vec![Client::of_database(&cluster), Client::of_share(&cluster)];
         let load = Load::start(cluster.mounts(), Kind::value_variants(), LARGE_MIB, PACE);
         let load = load.expect("the load starts");
         on(&cluster, 1, "heal --after 30s");
         on(&cluster, 1, "alert add mailto:root");
-        // A file system that has been full may keep its space into any later phase.
-        on(&cluster, 1, "alert mute heal_lacks_space");
         let target = cluster.dir().join(SECOND_SITE).display().to_string();
         let options = "--every 1m --dir /load --exclude large --exclude pool-*";
         let mut replicate = vec!["replicate", "add", "dev", &target];
@@ -128,6 +129,7 @@ impl Year {
 
         Year {
             load,
+            clients,
             cluster,
             machines,
             journal,
@@ -184,12 +186,14 @@ impl Year {
                 .say(&format!("phase {number} of {count}: {}", phase.name()));
             self.play(*phase);
             self.wait_healed();
+            self.await_clients();
             self.inbox.lock().end_phase();
         }
 
         self.journal.say("phase: the last checks");
         self.settle();
         self.check_files();
+        self.check_clients();
         self.check_alerts();
         self.check_snapshots();
         self.check_copies();
@@ -300,9 +304,14 @@ fn a_year_passes_without_an_administrator() {
     let phases = chosen_phases();
     let year = Year::set_up(length);
 
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        for client in &year.clients {
+            scope.spawn(|| client.work(year.cluster.dir(), || is_over.load(Ordering::SeqCst)));
+        }
         let course = scope.spawn(|| year.pass(&phases, length));
         year.monitor(length, || course.is_finished());
+        is_over.store(true, Ordering::SeqCst);
         if course.join().is_err() {
             year.journal.find("the run has ended early, as shown above");
         }

@@ -3,6 +3,7 @@
 
 use super::NODES;
 use super::alerts::MAILS;
+use crate::common::pulsar;
 use crate::failures::clocks::{WRONG_CLOCK, set_clock};
 use harness::baddisk::BadDisk;
 use harness::cluster::{RealCluster, base, sh};
@@ -75,9 +76,9 @@ pub(super) fn boot(cluster: &RealCluster, nodes: &[usize], ahead_s: Option<i64>)
     sh(cluster.dir(), &line);
 }
 
-/// Shuts a node down in the order of systemd. A real machine keeps `control.*` in `/run`.
+/// Shuts a node down: its services, its mount, and its daemon. A real machine keeps `control.*` in
+/// `/run`.
 pub(super) fn shut_down(cluster: &RealCluster, node: usize) {
-    sh(cluster.dir(), &format!("umount n{node}"));
-    cluster.stop(&[node]);
+    pulsar(cluster, node, &["stop", "--unmount"]);
     sh(cluster.dir(), &format!("rm -r state/n{node}/control.*"));
 }

@@ -1,6 +1,7 @@
 //! The troubles of the year, each with the alerts that it may cause.
 
 use super::alerts::Trouble;
+use super::clients::DATABASE;
 use super::machines::{self, CRAMPED_NODE};
 use super::sectors::Retry;
 use super::{NODES, PATIENCE, Year, now_s};
@@ -72,6 +73,9 @@ impl Year {
         }
         self.allow("fs_filling", "dev");
         self.allow("snapshots_paused", "dev");
+        self.allow("heal_lacks_space", "");
+        // PostgreSQL exits if it cannot extend its log.
+        self.allow("service_failing", DATABASE);
         self.cause(&Trouble::new("fs_full", "dev"), || {
             sh(self.cluster.dir(), FILL);
         });
