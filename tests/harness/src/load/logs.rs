@@ -1,7 +1,7 @@
 //! The load of growing logs: each node appends to its own, and follows that of the next node
 //! through one descriptor, as `tail -f` does.
 //!
-//! Each byte of a log follows from its position. So a reader notices a wrong byte wherever it reads.
+//! Each byte of a log follows from its position. So a reader notices each wrong byte.
 
 use super::{Shared, dir};
 use oracle::op::pattern;

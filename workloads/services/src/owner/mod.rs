@@ -616,7 +616,7 @@ impl ResourceGroup<'_> {
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            // systemd starts no keeper during a shutdown, which the last survey may have missed.
+            // systemd starts no supervisor in a shutdown, which the last survey may have missed.
             if matches!(why, Reason::NoSupervisor(_)) {
                 self.services.renew_survey(Duration::ZERO).await;
                 last.is_leaving |= self.services.means().survey.is_shutting_down;
