@@ -35,6 +35,12 @@ pub fn name_in(path: &str) -> Option<&str> {
         .filter(|name| is_name(name))
 }
 
+/// The file that describes the volume with this path in it, if there is such a volume.
+pub fn description_above(path: &str) -> Option<String> {
+    let name = path.strip_prefix(TOP)?.split('/').next()?;
+    Some(format!("{TOP}{name}/volume.json"))
+}
+
 /// Whether a path lies in a volume that Docker or Kubernetes has removed.
 pub fn is_removed(path: &str) -> bool {
     path.strip_prefix(TOP)

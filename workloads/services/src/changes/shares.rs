@@ -5,7 +5,8 @@ use crate::spec::{Mistake, Share, ShareRoot, Spec};
 use crate::store::is_internal;
 use cluster::config::{Level, is_within};
 use failure::{Context, Failure, Outcome};
-use fs::Ino;
+use fs::{FsError, Ino};
+use reports::volumes;
 
 impl Services {
     /// The path of a directory from the root of its file system, unless it has been removed.
@@ -41,6 +42,22 @@ impl Services {
         Ok(())
     }
 
+    /// Anybody can have a directory `volumes`, so only a volume's description proves one.
+    async fn is_in_volume(&self, fs_name: &str, path: &[u8]) -> Outcome<bool> {
+        let path = format!("/{}", String::from_utf8_lossy(path));
+        let Some(description) = volumes::description_above(&path) else {
+            return Ok(false);
+        };
+
+        let (_, fs) = Box::pin(self.node.mounts.filesystem_until_revert(fs_name)).await?;
+        match fs.lookup_path(description.as_bytes()).await {
+            Err(FsError::NotFound) => Ok(false),
+            found => found
+                .map(|_| true)
+                .context(|| format!("cannot look for {description} in {fs_name}")),
+        }
+    }
+
     async fn check_share(&self, share: &Share, all: &[Share]) -> Outcome<()> {
         let config = self.node.config();
         let refuse = |text: String| Err(Failure::new(text));
@@ -48,24 +65,23 @@ impl Services {
             return refuse("shares work only after all nodes are upgraded".into());
         }
         let fs = config.filesystems.get(&share.directory.fs);
-        match fs.map(|fs| fs.name.as_str()) {
-            Some(fs) if is_internal(fs) => {
-                return refuse(format!("{fs} holds the state of the services"));
-            }
-            // The share would follow a removed volume, and its clients would write into the trash.
-            Some(fs @ reports::volumes::FS_NAME) => {
-                return refuse(format!(
-                    "Docker and Kubernetes remove the volumes in {fs} without regard to shares; \
-                     share a directory of another file system, and give that to the containers"
-                ));
-            }
-            _ => {}
+        let fs = fs.map_or("", |fs| fs.name.as_str());
+        if is_internal(fs) {
+            return refuse(format!("{fs} holds the state of the services"));
         }
 
         let name = &share.name;
         let Some(path) = self.shared_path(share.directory).await? else {
             return refuse(format!("the directory of share {name} does not exist"));
         };
+        // The share would follow a removed volume, and its clients would write into the trash.
+        if fs == volumes::FS_NAME || self.is_in_volume(fs, &path).await? {
+            return refuse(format!(
+                "Docker and Kubernetes remove the volumes in {fs} without regard to shares; share \
+                 an ordinary directory of your own file system, and give that to the containers"
+            ));
+        }
+
         for other in all.iter().filter(|other| other.number != share.number) {
             // The kernel keeps a directory in only one place of a mount.
             if let Some(theirs) = self.shared_path(other.directory).await?

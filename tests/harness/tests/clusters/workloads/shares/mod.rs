@@ -456,6 +456,7 @@ fn bad_shares_are_refused() {
     assert!(!on(&cluster, 3, "fs list").contains("pulsar."));
 
     on(&cluster, 3, "volume create db --size 10M");
+    on(&cluster, 3, "volume create dev:own --size 10M");
 
     // The server keeps no other file system in use.
     sh(cluster.dir(), "mkdir state/spare");
@@ -476,6 +477,7 @@ fn bad_shares_are_refused() {
         ),
         (format!("pulsar.services:/ {SMB}"), "state of the services"),
         (format!("pulsar.volumes:/volumes/db/data {SMB}"), "Docker"),
+        (format!("dev:/volumes/own/data {SMB}"), "Docker"),
     ] {
         refuse(&cluster, &format!("share add {arguments}"), why);
     }
