@@ -70,6 +70,8 @@ tasks() {
 
     run() {
         local command=${2//\/mnt/$PWD/mnt}
+        # A share needs a network, which the tests of the shares have.
+        [[ $command != 'pulsar share '* ]] || return $ELSEWHERE
         # A schedule takes its first snapshot in the background, and the page lists that one first.
         [[ $command != *'snapshot create'* ]] || timeout 60 sh -c 'until ls mnt/.snapshots | grep -q .; do sleep 0.1; done'
         bash -ec "${command//alice/nobody}" 2>&1 | sed "s|$PWD/mnt|/mnt|g; s/nobody/alice/; s/^games /anna /; s/^news /bob /" | blur
