@@ -351,6 +351,7 @@ impl Run<'_> {
     fn judge_reads(&mut self) -> Result<(), String> {
         let present = self.diary.present();
         let surviving = self.diary.surviving();
+        let remembered = self.diary.remembered();
         let must_report = self.diary.shows_all_restores() && !self.has_command;
 
         let readings = std::mem::take(&mut *self.readings.lock());
@@ -363,7 +364,7 @@ impl Run<'_> {
             if version < Some(surviving) {
                 return Err(format!("{read}, although a copy has {surviving}"));
             }
-            if version < Some(present) && must_report && !reading.is_loss_reported {
+            if version < Some(remembered) && must_report && !reading.is_loss_reported {
                 return Err(format!("{read}, and status reports no loss"));
             }
         }

@@ -43,6 +43,16 @@ impl Diary {
         last.map_or(0, |day| day + 1)
     }
 
+    /// The last version of whose day any node knows. The later days have left no trace.
+    pub(super) fn remembered(&self) -> usize {
+        let is_remembered = |day: &usize| {
+            let mut crew = self.days[*day].crew.iter();
+            crew.any(|node| self.remembers(*node, *day))
+        };
+        let last = (0..self.days.len()).rfind(is_remembered);
+        last.map_or(0, |day| day + 1)
+    }
+
     /// Whether each restored node has a peer that remembers it from after its image.
     pub(super) fn shows_all_restores(&self) -> bool {
         self.restored.iter().all(|(node, first)| {
