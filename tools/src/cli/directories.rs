@@ -243,7 +243,7 @@ fn require_directory(client: &Client, fs: &str, path: &Inner) -> Outcome<Directo
     if path.names().any(|name| name == snapshot_dir) {
         bail!("{shown} of {fs} is in a snapshot; name a live directory");
     }
-    bail!("{fs} has no directory {shown}; a path must not lead through a symbolic link");
+    bail!("{fs} has no directory {shown}, or that path leads through a symbolic link");
 }
 
 /// Finds a live directory of any file system. `FS:/PATH` needs no mount.

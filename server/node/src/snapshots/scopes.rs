@@ -127,7 +127,7 @@ impl Drop for StraySearch {
 
 fn no_directory(name: &str, path: &str) -> Failure {
     Failure::new(format!(
-        "{name} has no directory {path}; a path must not lead through a symbolic link"
+        "{name} has no directory {path}, or that path leads through a symbolic link"
     ))
 }
 
