@@ -111,11 +111,14 @@ impl Note {
             .recursive(true)
             .mode(0o700)
             .create(&directory)?;
-        linux::files::replace(
-            &directory.join(&self.key).with_extension("json"),
-            &serde_json::to_vec(self)?,
-            0o600,
-        )?;
+
+        // A descriptor keeper and a command can leave the same note at once.
+        let path = directory.join(&self.key).with_extension("json");
+        let draft = path.with_added_extension(format!("{}.new", nix::unistd::gettid()));
+        let contents = serde_json::to_vec(self)?;
+        linux::files::replace_with(&path, &draft, |draft| {
+            linux::files::write(draft, &contents, 0o600)
+        })?;
         std::fs::File::open(state_dir)?.sync_all()
     }
 
@@ -216,5 +219,27 @@ pub(crate) async fn save_at_last(node: &Node, settings: &Settings) {
         Ok(Ok(Ok(())))
     ) {
         tracing::error!("this node keeps no record of its last losses");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_finders_leave_one_note() {
+        let state_dir = tempfile::tempdir().unwrap();
+        let note = Note::new("one loss", Loss::default());
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| {
+                    for _ in 0..50 {
+                        note.leave(state_dir.path()).unwrap();
+                    }
+                });
+            }
+        });
+        let files = std::fs::read_dir(state_dir.path().join(NOTES)).unwrap();
+        assert_eq!(files.count(), 1);
     }
 }
