@@ -364,6 +364,13 @@ fn no_token_waits_for_a_stuck_write() {
     drop(source);
     let daemon = Pid::from_raw(slow.daemons()[0]);
     kill(daemon, Signal::SIGSTOP).expect("it freezes");
+    soon("all its threads have stopped", || {
+        let mut threads = fs::read_dir(format!("/proc/{daemon}/task")).expect("its threads");
+        threads.all(|thread| {
+            let status = thread.and_then(|thread| fs::read_to_string(thread.path().join("status")));
+            status.is_ok_and(|status| status.contains("(stopped)"))
+        })
+    });
     scope(|scope| {
         let (tell, told) = mpsc::channel();
         let file = &file;
