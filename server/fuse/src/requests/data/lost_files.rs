@@ -5,7 +5,7 @@
 //! it in `exec` and `exit`. After a [`WritebackFailure`], emptying the file clears the report too.
 //!
 //! - `fsync` fails once for each handle that could write at the time of the loss. It also fails for
-//!   the first caller, unless its service has started afresh.
+//!   the first caller, unless its service has started afresh, or a file server has opened the file.
 //! - `close` fails for such a handle until its `fsync` or an acknowledgement. It fails for the
 //!   first writer in any case.
 //! - `rename` fails once, because a program that saves by rename would publish the file without its
@@ -200,8 +200,11 @@ impl Context {
 
     /// Ends the report of a file for the next run of the service that lost its contents. That run
     /// recovers as after a power failure, and an error from its first `fsync` would stop it again.
+    ///
+    /// A file server is spared too, because its clients repeat what no server has confirmed.
     pub(crate) async fn spare_fresh_run(&self, actor: &Actor, ino: Ino) {
-        if self.loss_guard.losses().starts_afresh(actor, ino) {
+        let is_served = self.border.is_some() && self.fs.disk().has_loss(ino.object());
+        if is_served || self.loss_guard.losses().starts_afresh(actor, ino) {
             // The box keeps the futures of all other opens small.
             Box::pin(self.forget_loss(ino)).await;
         }

@@ -343,6 +343,12 @@ fn the_border_outlives_its_daemon() {
     soon("the next daemon removes its mount", || {
         fs::read_dir(dir.with_file_name("")).is_ok_and(|entries| entries.count() == 0)
     });
+
+    // A client repeats the write that was lost, and must not get the error for it.
+    server = Server::start(&cluster, 1, "nfs", &shares, 0);
+    let repeated = open(server.dir.join("1/file"));
+    repeated.write_all_at(b"lost", 0).expect("a write");
+    repeated.sync_all().expect("fsync");
 }
 
 #[test]
