@@ -33,8 +33,9 @@ pub(super) fn describe(status: &mut Status, config: &Config, facts: &Facts) {
         let own = Some(id).filter(|id| config.disks[id].is_out());
         groups.entry((&disk.node, own)).or_default().push(disk);
     }
+    let is_filling = healing.absent.iter().any(|disk| disk.filling_bytes > 0);
     for ((node, own), disks) in groups {
-        if let Some(problem) = of_absence(node, &disks) {
+        if let Some(problem) = of_absence(node, &disks, is_filling) {
             let mut problem = problem.of_node(node);
             problem.subject.disk = own;
             status.raise(problem);
@@ -128,8 +129,9 @@ fn stopped(config: &Config) -> Problem {
     Problem::new(ProblemCode::HealStopped, what, action)
 }
 
-/// Describes the absent disks of one node. `None` if `heal_stopped` says it all.
-fn of_absence(node: &str, disks: &[&AbsentDisk]) -> Option<Problem> {
+/// Describes the absent disks of one node. `None` if `heal_stopped` says it all. `is_filling`:
+/// some stand-in of the cluster is being filled.
+fn of_absence(node: &str, disks: &[&AbsentDisk], is_filling: bool) -> Option<Problem> {
     let mut sum = AbsentDisk {
         due_in_s: disks.iter().map(|disk| disk.due_in_s).min()?,
         ..AbsentDisk::default()
@@ -153,7 +155,9 @@ fn of_absence(node: &str, disks: &[&AbsentDisk]) -> Option<Problem> {
     let progress = sum.progress();
     let what = format!("{copies} are absent: {progress}");
 
-    let remedy = easiest.and_then(remedy);
+    // A mirror gives its empty space back only when its stand-ins are filled. That often suffices.
+    let may_gain_space = is_filling && easiest == Some(Hindrance::Pool);
+    let remedy = easiest.and_then(remedy).filter(|_| !may_gain_space);
     Some(match remedy {
         Some(remedy) if sum.due_in_s == 0 => {
             // The subject of an alert has only the first clause, so that must be the bad news.
@@ -290,6 +294,15 @@ mod tests {
 
         let full = &notes_with(vec![NodeId(2)], 3 << 30)[0];
         assert!(full.what.ends_with("node n2") && !full.action.contains("fs trim"));
+    }
+
+    #[test]
+    fn lacking_space_waits_for_the_filling() {
+        let mut disk = AbsentDisk::default();
+        disk.add_unhealed(Hindrance::Pool, 1 << 30);
+        let code = |is_filling| of_absence("n2", &[&disk], is_filling).unwrap().code();
+        assert_eq!(code(true), Some(ProblemCode::Healing));
+        assert_eq!(code(false), Some(ProblemCode::HealIncomplete));
     }
 
     #[test]
