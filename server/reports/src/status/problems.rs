@@ -296,6 +296,7 @@ pub(super) fn is_left_out(config: &Config, place: &str) -> bool {
 
 fn of_copies(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
     let mut rests: Vec<Option<u64>> = Vec::new();
+    let mut are_stand_ins = true;
     for (id, mirror) in config
         .mirrors
         .iter()
@@ -310,6 +311,7 @@ fn of_copies(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
             .iter()
             .filter(|m| matches!(m.state, MemberState::Syncing { .. }))
         {
+            are_stand_ins &= config.stand_ins.contains(*id, copy.disk);
             let report = facts
                 .resync
                 .iter()
@@ -329,7 +331,10 @@ fn of_copies(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
         });
         let what = format!("copies being brought up to date: {syncing}{text}");
         let action = "nothing; the cluster finishes this by itself";
-        out.push(Problem::new(ProblemCode::Resync, what, action));
+        let mut problem = Problem::new(ProblemCode::Resync, what, action);
+        // The absent disk or node has its own alert.
+        problem.is_detail = are_stand_ins;
+        out.push(problem);
     }
 
     for (fs, nodes) in lacking(config) {
