@@ -35,7 +35,7 @@ use std::time::Duration;
 
 const NODES: [usize; 5] = [1, 2, 3, 4, 5];
 /// The full file system takes all five disks. In the end, each of the last two must hold all that
-/// it has not given back. The load of five nodes keeps about 50 regions in use.
+/// it has not given back. The load of five nodes keeps at least 45 regions in use.
 const DISK_SIZE: &str = "8G";
 /// The size of each large file of the load.
 const LARGE_MIB: u64 = 32;

@@ -100,8 +100,15 @@ impl Inbox {
             && found.is_some_and(|(trouble, _)| self.open.insert(trouble.clone()))
     }
 
+    pub(super) fn is_open(&self, trouble: &Trouble) -> bool {
+        self.open.contains(trouble)
+    }
+
+    /// A service's failures are forgotten only after ten minutes on one node.
     fn has_only_lasting_troubles(&self) -> bool {
-        let subjects = self.open.iter().map(|trouble| &trouble.subject);
+        let open = self.open.iter();
+        let open = open.filter(|trouble| trouble.code != "service_failing");
+        let subjects = open.map(|trouble| &trouble.subject);
         self.lasting.iter().eq(BTreeSet::from_iter(subjects))
     }
 }
@@ -112,7 +119,7 @@ impl Year {
         self.inbox.lock().allow(trouble.clone());
         fault();
         self.await_that(&format!("an alert names {trouble:?}"), || {
-            self.inbox.lock().open.contains(trouble)
+            self.inbox.lock().is_open(trouble)
         });
     }
 

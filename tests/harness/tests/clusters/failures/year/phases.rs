@@ -73,7 +73,8 @@ impl Year {
         }
         self.allow("fs_filling", "dev");
         self.allow("snapshots_paused", "dev");
-        self.allow("heal_lacks_space", "");
+        let lack = Trouble::new("heal_lacks_space", "");
+        self.inbox.lock().allow(lack.clone());
         // PostgreSQL exits if it cannot extend its log.
         self.allow("service_failing", DATABASE);
         self.cause(&Trouble::new("fs_full", "dev"), || {
@@ -83,6 +84,10 @@ impl Year {
         sh(self.cluster.dir(), EMPTY);
         self.wait_for_end_of("fs_full");
         self.settle();
+        // Beside an absent disk, this alert could not end.
+        self.await_that("the space has returned to the pool", || {
+            !self.inbox.lock().is_open(&lack)
+        });
     }
 
     /// No program may notice this.
