@@ -6,6 +6,7 @@
 # Each FILE is a package to unpack in the machine, or else a program for its /usr/local/bin.
 #
 #   CPUS    the number of processors; by default 2
+#   MEMORY  the size of its memory; by default 5G
 #   ONLY    a word that the script gets in this variable
 #   LIMIT   the seconds that the machine may run; by default 1800
 #   NO_KVM  any value makes qemu emulate the processor, which is slow
@@ -63,7 +64,7 @@ options=()
 if [ -w /dev/kvm ] && [ -z "${NO_KVM:-}" ]; then options=(-enable-kvm -cpu host); fi
 for dir in usr etc; do options+=(-virtfs "local,path=/$dir,mount_tag=$dir,security_model=none,readonly=on,multidevs=remap"); done
 # On a busy computer, the kernel would distrust its timer and its fast clock.
-timeout "${LIMIT:-1800}" qemu-system-x86_64 "${options[@]}" -smp "${CPUS:-2}" -m 5G -nographic -no-reboot -nic none \
+timeout "${LIMIT:-1800}" qemu-system-x86_64 "${options[@]}" -smp "${CPUS:-2}" -m "${MEMORY:-5G}" -nographic -no-reboot -nic none \
     -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" \
     -append "console=ttyS0 loglevel=4 oops=panic panic=-1 no_timer_check tsc=reliable mitigations=off init_on_alloc=0 ONLY=${ONLY:-}" </dev/null |
     tee "$work/output"

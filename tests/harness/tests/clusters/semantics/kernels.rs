@@ -50,6 +50,11 @@ fn has_purged(cluster: &RealCluster) -> bool {
 
 /// Runs a script under a series of Linux, with further programs in its path.
 fn emulate(series: &str, processors: usize, script: &str, programs: &[PathBuf]) {
+    emulate_in("5G", series, processors, script, programs);
+}
+
+/// Like `emulate`, with this much memory. The guest's page cache takes all that it gets.
+fn emulate_in(memory: &str, series: &str, processors: usize, script: &str, programs: &[PathBuf]) {
     let package = source(&format!("target/tools/linux-{series}.deb"));
     if !package.exists() && std::env::var_os("PULSAR_TEST_ALL").is_none() {
         return harness::skip(
@@ -62,6 +67,7 @@ fn emulate(series: &str, processors: usize, script: &str, programs: &[PathBuf]) 
         .args([package, source(script), pulsar()])
         .args(programs)
         .env("NO_KVM", "1")
+        .env("MEMORY", memory)
         .env("CPUS", processors.to_string())
         .env("LIMIT", MACHINE_LIMIT.as_secs().to_string());
     succeeds(machine, MACHINE_LIMIT + LIMIT);
@@ -274,5 +280,5 @@ fn nfs_clients_continue_after_a_failover() {
 #[test]
 #[ignore = "long: needs QEMU and an old kernel; alone, because it emulates three nodes"]
 fn nfs_clients_keep_locks_in_shares() {
-    emulate("6.1", 2, "tests/kernel/shares.sh", &[]);
+    emulate_in("2G", "6.1", 2, "tests/kernel/shares.sh", &[]);
 }
