@@ -29,6 +29,8 @@ use tokio::time::Instant;
 
 /// SQLite mostly appends to these files, in records that the kernel would split. Or it maps them.
 const LOG_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-shm", b"-journal"];
+/// PostgreSQL names each file of its log by this many hexadecimal digits. It only writes them.
+const POSTGRES_LOG_DIGITS: usize = 24;
 /// How a database of SQLite begins (<https://sqlite.org/fileformat.html>).
 const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
 /// Its header has `SQLITE_WAL_MODE` at this offset if its users take turns.
@@ -102,6 +104,13 @@ impl Gates {
         let failed_at = *self.failed_at.lock();
         failed_at.is_some_and(|at| at.elapsed() < FAILURE_LASTS)
     }
+}
+
+/// A log would pay for the gate with each commit, and gain nothing.
+fn is_name_of_log(name: &[u8]) -> bool {
+    let is_of_postgres =
+        name.len() == POSTGRES_LOG_DIGITS && name.iter().all(u8::is_ascii_hexdigit);
+    is_of_postgres || LOG_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 fn runs_one_of(actor: &Actor, programs: &[&str]) -> bool {
@@ -221,7 +230,7 @@ impl Context {
     async fn is_log(&self, file: Ino) -> Result<bool, FsError> {
         let names = self.fs.remembered_names(file).await?;
         let mut names = names.iter().filter_map(|(_, name)| name.as_ref());
-        Ok(names.any(|name| LOG_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))))
+        Ok(names.any(|name| is_name_of_log(name)))
     }
 
     /// Adds a new handle to its file's gate. `is_made`: the reply has the file's attributes.
