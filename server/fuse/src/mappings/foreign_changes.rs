@@ -54,6 +54,11 @@ pub(super) enum Foreign {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Revocations(u64);
 
+impl Revocations {
+    /// For attributes that any revocation may have followed.
+    pub(crate) const UNKNOWN: Revocations = Revocations(0);
+}
+
 #[derive(Debug)]
 struct File {
     baseline: Baseline,

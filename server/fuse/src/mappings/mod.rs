@@ -4,8 +4,8 @@
 //! write. For such a file, `page_twins` finds the bytes that programs have changed in a page, and
 //! `foreign_changes` finds out whether another node has changed the file too.
 //!
-//! Invariant: only [`Mappings`] reaches these tables. Each keeps its own lock, and the table of
-//! handles is locked last.
+//! Invariant: only [`Mappings`] reaches these tables. Each keeps its own lock, and the tables of
+//! the handles and of the retained files are locked last, in that order.
 //!
 //! Excludes: the steps that wait for the file system or the kernel (`requests::data::mmap`), and
 //! the processes whose pages a loss or a kill refuses (`loss_guard`).
@@ -13,6 +13,7 @@
 mod fingerprints;
 mod foreign_changes;
 mod page_twins;
+mod retention;
 
 pub(crate) use foreign_changes::Revocations;
 pub(crate) use page_twins::Began;
@@ -39,6 +40,8 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub(crate) struct Mappings {
     mappable: Mutex<HashMap<u64, Mappable>>,
+    /// The generation of each file that `retention` keeps.
+    retained: Mutex<HashMap<u64, u64>>,
     mount_state: Arc<MountState>,
     twins: Twins,
     foreign_changes: ForeignChanges,
@@ -68,6 +71,7 @@ impl Mappings {
     pub(crate) fn new(mount_state: Arc<MountState>) -> Mappings {
         Mappings {
             mappable: Mutex::default(),
+            retained: Mutex::default(),
             twins: Twins::new(),
             foreign_changes: ForeignChanges::new(mount_state.clone()),
             mount_state,
@@ -191,13 +195,19 @@ impl Mappings {
     /// Drops all records of a file, if programs can no longer map it for writing.
     pub(crate) fn forget_if_unmapped(&self, node: u64) {
         let may_be_mapped = || self.may_be_mapped(node);
-        self.twins.forget(node, may_be_mapped);
+        let has_use = || {
+            let mappable = self.mappable.lock();
+            mappable.contains_key(&node) || self.retained(node).is_some()
+        };
+        self.twins.forget(node, has_use);
         self.foreign_changes.forget(node, may_be_mapped);
     }
 
     /// The twins for the next daemon. Their write-backs must be durable.
     pub(crate) fn save_twins(&self) -> Vec<((u64, u64), Twin)> {
-        self.twins.save()
+        let mut twins = self.twins.save();
+        twins.retain(|((node, _), _)| self.retained(*node).is_none());
+        twins
     }
 
     pub(crate) fn restore_twins(&self, saved: Vec<((u64, u64), Twin)>) {
@@ -234,7 +244,7 @@ impl Mappings {
     }
 
     pub(crate) fn has_twins(&self, node: u64) -> bool {
-        self.twins.has(node)
+        self.twins.has(node) && self.retained(node).is_none()
     }
 
     /// The kernel is about to get `length` bytes of pages: `data`, and zeros beyond it.
@@ -247,7 +257,7 @@ impl Mappings {
         data: &FileData,
         cache: &KernelCache,
     ) {
-        if !self.may_be_mapped(node) {
+        if !self.wants_twins(node) {
             return;
         }
         let fill = || self.twins.got(began, node, offset, length, data.clone());

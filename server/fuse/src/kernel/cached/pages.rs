@@ -111,6 +111,14 @@ impl KernelCache {
         keeps
     }
 
+    /// Whether the kernel has no pages of a file but those of this version.
+    pub(crate) fn has_only_pages_of(&self, ino: u64, version: u64) -> bool {
+        let shard = self.shard(ino).lock();
+        shard
+            .get(&ino)
+            .is_some_and(|inode| !inode.has_other_pages(version))
+    }
+
     /// Call this before the reply to an open that must drop a file's pages. No write can meet that
     /// drop, unless a further handle comes.
     pub(crate) fn drop_pages_at_open(&self, ino: u64, thread: u32) {

@@ -63,7 +63,13 @@ impl Fuse {
                 }
                 let closing = cx.clone();
                 let closed = cx.close_with(async move {
-                    closing.mappings.released(ino.0, handle);
+                    let generation = closing.cache.generation(ino.0);
+                    match generation.filter(|_| handles::is_gated(handle)) {
+                        Some(generation) => {
+                            closing.mappings.released_gated(ino.0, handle, generation)
+                        }
+                        None => closing.mappings.released(ino.0, handle),
+                    }
                     let owners = closing.handles.released(handle).chain(owner);
                     if let Some(unlocking) = closing.close_locks(ino, owners) {
                         unlocking.await;

@@ -6,6 +6,7 @@ use crate::caller::Thread;
 use crate::handles;
 use crate::mappings::{Began, Revocations};
 use crate::requests::context::{Context, STUCK_POLL_INTERVAL};
+use crate::requests::gates::Entrance;
 use crate::requests::sharing::Refusal;
 use fs::ops::data::FileData;
 use fs::{Attributes, Ino};
@@ -165,6 +166,21 @@ impl Context {
             // The next daemon must not take that foreign change for a new one.
             self.stamp(node).await;
         }
+    }
+
+    /// Whether a new handle could use the twins that an earlier one has left.
+    pub(super) fn can_adopt_twins(&self, file: &Attributes, entrance: &Entrance) -> bool {
+        let node = file.ino.0;
+        matches!(entrance, Entrance::Gate(_))
+            && self.mappings.retained(node) == Some(file.generation)
+            && self.cache.has_only_pages_of(node, file.data_version)
+    }
+
+    /// Does for the pages that a new handle has kept what their READ would have done.
+    pub(super) fn watch_kept_pages(&self, file: &Attributes, handle: FileHandle, thread: Thread) {
+        self.loss_guard.mapped(file.ino.0, handle.0, thread);
+        self.mappings.watch(file.ino.0);
+        self.stamp_with(Revocations::UNKNOWN, file);
     }
 
     /// Whether the kernel may have pages with data that only it knows.

@@ -178,16 +178,23 @@ impl Context {
     ) -> (FileHandle, FopenFlags) {
         let node = self.identity.node(attributes.ino);
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
-        // The earlier pages have no twins, and `mmap` keeps them if the handle uses the cache.
+        // `mmap` keeps the earlier pages if the handle uses the cache, but they may have no twins.
         let writes_pages = !matches!(entrance, Entrance::Direct);
-        let needs_twins =
+        let mut needs_twins =
             writes_pages && !self.mappings.may_be_mapped(node) && self.cache.may_map_pages(node);
+        if writes && !self.can_adopt_twins(attributes, &entrance) {
+            self.mappings.end_retention(node);
+        }
         let handle = match entrance {
             Entrance::Gate(_) => self.handles.open_gated(node, flags.0),
             Entrance::Direct | Entrance::Ungated => self.handles.open(node, writes, flags.0),
         };
         self.mappings
             .opened(node, handle, || self.epoch_of_questions());
+        if handles::is_gated(handle) && self.mappings.adopt_twins(node) {
+            needs_twins = false;
+            self.watch_kept_pages(attributes, handle, Thread(opener.unwrap_or(0)));
+        }
         if flags.0 & FOR_EXEC != 0 {
             self.note_run(attributes, handle, actor.process);
         }

@@ -166,6 +166,10 @@ impl Context {
             return Ok(entrance);
         }
 
+        if self.mappings.retained(file.ino.0).is_some() {
+            // No READ will precede a store into the pages that stay.
+            self.await_tripwire().await;
+        }
         let has_gate = || self.cache.gate(file.ino.0).is_some();
         let pin = Box::pin(self.pin_token(file.ino, has_gate)).await?;
         Ok(Entrance::Gate(pin))

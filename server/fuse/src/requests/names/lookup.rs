@@ -129,6 +129,7 @@ impl Context {
         self.cache.forget(node, lookups);
         if !self.cache.contains(node) {
             self.echoes.forget(node);
+            self.mappings.end_retention(node);
             self.anchored_nodes
                 .forget(INodeNo(node), || self.cache.contains(node));
             self.fs.forgotten(self.id, Ino(node));

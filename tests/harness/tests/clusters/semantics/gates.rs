@@ -250,6 +250,51 @@ fn is_cached(cluster: &RealCluster, file: &File) -> bool {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn pages_outlast_their_descriptor() {
+    let cluster = always_cached(&Options::default());
+    let [near, far] = [1, 2].map(|node| cluster.mount(node).join("file"));
+    drop(filled(&near));
+    let asks_daemon = |file: &File| {
+        let before = Counts::read(&cluster);
+        file.read_exact_at(&mut vec![0; PAGES * PAGE], 0)
+            .expect("a read");
+        let counts = Counts::read(&cluster).since(&before);
+        let mut requests = counts.requests();
+        requests.any(|(name, count)| name == "read" && count > 0)
+    };
+    let open = || sys::open(&near, true, 0).expect("it opens");
+
+    // In the second round, a descriptor that only reads has brought the pages, without twins.
+    for (round, byte) in [(0, 7), (1, 8)] {
+        soon("a new descriptor finds the pages", || {
+            await_releases();
+            !asks_daemon(&open())
+        });
+        await_releases();
+        if round == 1 {
+            let reader = File::open(&near).expect("it opens");
+            rustix::fs::fadvise(&reader, 0, None, rustix::fs::Advice::DontNeed).expect("advice");
+            assert!(asks_daemon(&reader));
+        }
+
+        let file = open();
+        let writer = File::options().write(true).open(&far).expect("it opens");
+        let mut mapping = Mapping::new(&file, PAGE, true).expect("a mapping");
+        let at = round * PAGE / 2;
+        mapping.store(at, &[byte]).expect("a store");
+        writer.write_all_at(&[9], at as u64 + 1).expect("a write");
+        mapping.sync().expect("msync");
+        assert_eq!(fs::read(&far).expect("a read")[at..at + 3], [byte, 9, 1]);
+    }
+}
+
+/// The kernel sends RELEASE in the background.
+fn await_releases() {
+    sleep(Duration::from_millis(200));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn other_calls_leave_the_pages_alone() {
     let cluster = always_cached(&Options::default());
     let path = cluster.mount(1).join("file");
