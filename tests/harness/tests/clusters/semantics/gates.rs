@@ -168,7 +168,7 @@ fn failures_bring_no_stale_read() {
             sleep(Duration::from_millis(500));
             cluster.verb(recover, &[1]);
             cluster.wait_in_sync();
-            let _ = cluster.pulsar(1, &["losses", "ack"]);
+            pulsar(&cluster, 1, &["losses", "ack", "--yes"]);
         }
     });
     checks.finish(&cluster);
