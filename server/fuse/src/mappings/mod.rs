@@ -54,6 +54,8 @@ pub(crate) struct Mappings {
 struct Mappable {
     /// The handles that allow it, each with the time of its open.
     handles: BTreeMap<u64, Instant>,
+    /// Each page has got a twin. The pages from before a direct handle's open have none.
+    is_twinned: bool,
     /// No handle was opened after this epoch.
     opened_in: Epoch,
     /// The kernel has written a page back, and no program has synced the file since.
@@ -260,6 +262,7 @@ impl Mappings {
         if !self.wants_twins(node) {
             return;
         }
+        self.make_space_for_twins();
         let fill = || self.twins.got(began, node, offset, length, data.clone());
         if cache.is_asked(node) {
             self.twins
@@ -286,6 +289,7 @@ impl Mappings {
         pages: &Payload,
     ) {
         if self.may_be_mapped(node) {
+            self.make_space_for_twins();
             self.twins.written(began, node, offset, length, pages);
             self.remove_holes(node, length as u32);
         }
@@ -293,6 +297,7 @@ impl Mappings {
 
     /// A buffered write has put its first `length` bytes into the kernel's pages.
     pub(crate) fn copied(&self, began: Began, node: u64, offset: u64, length: u64, data: &Payload) {
+        self.make_space_for_twins();
         self.twins.copied(began, node, offset, length, data);
     }
 

@@ -37,6 +37,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Maximum number of pages kept: 128 MiB (and as much again for those that were written back).
 const PAGES_MAX: usize = 32_768;
+/// The requests that are under way can bring this many further pages: 8 MiB.
+const HEADROOM_PAGES: usize = 2048;
 const PAGE: u64 = BLOCK_SIZE as u64;
 
 #[derive(Debug)]
@@ -188,6 +190,12 @@ impl Twins {
             pages.put((ino, page), restored);
             of.entry(ino).or_default().pages.insert(page);
         }
+    }
+
+    /// Whether the next requests may evict twins.
+    pub(super) fn are_nearly_full(&self) -> bool {
+        let table = self.pages.lock();
+        table.pages.len() + HEADROOM_PAGES > table.max
     }
 
     /// Call this when a request for pages begins.

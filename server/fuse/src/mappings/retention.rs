@@ -5,6 +5,7 @@
 //! - The kernel has got no page of a *retained* file since that close. So each page has the twin
 //!   that it would have if the descriptor had stayed open.
 //! - A file is retained only while the kernel knows its inode, which bounds the table.
+//! - No twin of an open file leaves the memory while a file is retained.
 //!
 //! Excludes: whether the pages are still current (`kernel`).
 
@@ -15,7 +16,7 @@ use std::collections::hash_map::Entry;
 impl Mappable {
     /// Whether the next descriptor needs nothing of this record.
     fn is_plain(&self) -> bool {
-        !self.has_stores && !self.is_overdrawn && self.hole_bytes == 0
+        self.is_twinned && !self.has_stores && !self.is_overdrawn && self.hole_bytes == 0
     }
 }
 
@@ -40,10 +41,23 @@ impl Mappings {
         self.retained.lock().get(&node).copied()
     }
 
-    /// Returns whether a new handle has got the twins of the kernel's pages. Call this after
-    /// `opened`, so that no page can come without a twin afterwards.
+    /// Call this after `opened`, for a handle that uses the pages. Returns whether they all have
+    /// twins. Otherwise the open must drop them.
     pub(crate) fn adopt_twins(&self, node: u64) -> bool {
-        self.retained.lock().remove(&node).is_some()
+        let mut mappable = self.mappable.lock();
+        let was_retained = self.retained.lock().remove(&node).is_some();
+        let adopt = |file: &mut Mappable| std::mem::replace(&mut file.is_twinned, true);
+        mappable.get_mut(&node).is_some_and(adopt) || was_retained
+    }
+
+    /// Call this before an open file gets twins, so that those of closed files leave first.
+    pub(super) fn make_space_for_twins(&self) {
+        let any_retained = || self.retained.lock().keys().next().copied();
+        while self.twins.are_nearly_full()
+            && let Some(node) = any_retained()
+        {
+            self.end_retention(node);
+        }
     }
 
     /// Drops the twins of a retained file.

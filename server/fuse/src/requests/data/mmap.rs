@@ -178,9 +178,13 @@ impl Context {
 
     /// Does for the pages that a new handle has kept what their READ would have done.
     pub(super) fn watch_kept_pages(&self, file: &Attributes, handle: FileHandle, thread: Thread) {
+        let is_stamped = self.loss_guard.has_mappers(file.ino) && self.mappings.watches(file.ino.0);
         self.loss_guard.mapped(file.ino.0, handle.0, thread);
-        self.mappings.watch(file.ino.0);
-        self.stamp_with(Revocations::UNKNOWN, file);
+        // These attributes can be older than a write through another handle.
+        if !is_stamped {
+            self.mappings.watch(file.ino.0);
+            self.stamp_with(Revocations::UNKNOWN, file);
+        }
     }
 
     /// Whether the kernel may have pages with data that only it knows.

@@ -178,10 +178,7 @@ impl Context {
     ) -> (FileHandle, FopenFlags) {
         let node = self.identity.node(attributes.ino);
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
-        // `mmap` keeps the earlier pages if the handle uses the cache, but they may have no twins.
         let writes_pages = !matches!(entrance, Entrance::Direct);
-        let mut needs_twins =
-            writes_pages && !self.mappings.may_be_mapped(node) && self.cache.may_map_pages(node);
         if writes && !self.can_adopt_twins(attributes, &entrance) {
             self.mappings.end_retention(node);
         }
@@ -191,8 +188,11 @@ impl Context {
         };
         self.mappings
             .opened(node, handle, || self.epoch_of_questions());
-        if handles::is_gated(handle) && self.mappings.adopt_twins(node) {
-            needs_twins = false;
+        // `mmap` keeps the earlier pages if the handle uses the cache, but they may have no twins.
+        let has_twins = writes_pages && self.mappings.adopt_twins(node);
+        let maps_earlier_pages = writes_pages && self.cache.may_map_pages(node);
+        let needs_twins = maps_earlier_pages && !has_twins;
+        if maps_earlier_pages && has_twins {
             self.watch_kept_pages(attributes, handle, Thread(opener.unwrap_or(0)));
         }
         if flags.0 & FOR_EXEC != 0 {
