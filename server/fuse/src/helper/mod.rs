@@ -20,7 +20,7 @@ pub(crate) mod tripwire;
 
 pub(crate) use gates::closes_gate;
 pub(crate) use orders::Inode;
-pub(crate) use proxies::lockers;
+pub(crate) use proxies::{is_helper, lockers};
 
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::clone_device;

@@ -60,7 +60,7 @@ pub(crate) fn lockers(flocks: &Flocks, device: linux::Device, number: u64) -> Ve
     takers
 }
 
-fn is_helper(process: Thread) -> bool {
+pub(crate) fn is_helper(process: Thread) -> bool {
     process.program().as_deref() == Some(NAME)
 }
 

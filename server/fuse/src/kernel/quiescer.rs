@@ -179,10 +179,12 @@ impl Quiescer {
 
     /// Tries to shut the quiescer so that [`Quiescer::unanswered`] has a result. An attempt fails
     /// if the running requests need further ones. `wake` starts a waker for the readers, whose
-    /// failure ends all attempts. A caller that stops waiting must open the quiescer.
+    /// failure ends all attempts. An attempt also ends unless `is_ready` holds. A caller that stops
+    /// waiting must open the quiescer.
     pub(crate) async fn shut_unread(
         &self,
         attempts: usize,
+        is_ready: impl Fn() -> bool,
         wake: impl Fn() -> io::Result<JoinHandle<io::Result<()>>>,
     ) -> bool {
         for polls in POLLS_PER_ATTEMPT.into_iter().cycle().take(attempts) {
@@ -201,9 +203,11 @@ impl Quiescer {
             self.readers.ask_to_rest();
             let Ok(waker) = wake() else { break };
             for _ in 0..polls {
-                if self.readers.all_rest()
-                    && self.state.compare_exchange(0, SHUT, SeqCst, SeqCst).is_ok()
-                {
+                let is_shut = self.readers.all_rest() && self.try_shut(0);
+                if !is_ready() {
+                    break;
+                }
+                if is_shut {
                     return true;
                 }
                 tokio::time::sleep(POLL).await;
@@ -224,16 +228,22 @@ impl Quiescer {
         false
     }
 
-    /// Returns when the quiescer is shut. A caller that stops waiting must open it.
-    pub(crate) async fn shut(&self) {
+    fn try_shut(&self, flags: u64) -> bool {
+        let exchanged = self.state.compare_exchange(flags, SHUT, SeqCst, SeqCst);
+        exchanged.is_ok()
+    }
+
+    /// Returns when the quiescer is shut and `is_ready` holds. A caller that stops waiting must
+    /// open it.
+    pub(crate) async fn shut(&self, is_ready: impl Fn() -> bool) {
         for polls in (20..).step_by(20) {
             self.state.fetch_or(CLOSING, SeqCst);
             for _ in 0..polls {
-                if self
-                    .state
-                    .compare_exchange(CLOSING, SHUT, SeqCst, SeqCst)
-                    .is_ok()
-                {
+                let is_shut = self.try_shut(CLOSING);
+                if !is_ready() {
+                    break;
+                }
+                if is_shut {
                     return;
                 }
                 tokio::time::sleep(POLL).await;
@@ -303,10 +313,13 @@ mod tests {
             Ok(std::thread::spawn(|| Ok(())))
         };
         let pass = quiescer.enter(None, || false).await;
-        assert!(!quiescer.shut_unread(5, wake).await, "a request is running");
+        assert!(
+            !quiescer.shut_unread(5, || true, wake).await,
+            "a request is running"
+        );
 
         drop(pass);
-        assert!(quiescer.shut_unread(5, wake).await);
+        assert!(quiescer.shut_unread(5, || true, wake).await);
         kernel.send(()).unwrap();
         std::thread::sleep(Duration::from_millis(20));
         quiescer.open();
@@ -322,8 +335,8 @@ mod tests {
         let quiescer = Quiescer::default();
         let request = Unanswered::nothing();
         let _pass = quiescer.enter(None, || false).await;
-        assert!(!ends(quiescer.shut()).await);
-        let mut waiting = Box::pin(quiescer.wait_outside(&request, quiescer.shut()));
+        assert!(!ends(quiescer.shut(|| true)).await);
+        let mut waiting = Box::pin(quiescer.wait_outside(&request, quiescer.shut(|| true)));
         assert!(!ends(&mut waiting).await && !ends(quiescer.enter(None, || true)).await);
         quiescer.open();
         assert!(ends(waiting).await);
@@ -331,10 +344,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn the_quiescer_shuts_only_when_ready() {
+        let quiescer = Quiescer::default();
+        let wake = || Ok(std::thread::spawn(|| Ok(())));
+        assert!(!quiescer.shut_unread(1, || false, wake).await);
+        assert!(!ends(quiescer.shut(|| false)).await);
+        assert!(ends(quiescer.enter(None, || false)).await);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_quiescer_lists_all_requests_or_none() {
         let quiescer = Quiescer::default();
         let request = Unanswered::nothing();
-        quiescer.shut().await;
+        quiescer.shut(|| true).await;
         let mut copied = Box::pin(quiescer.enter(Some(&request), || false));
         let mut other = Box::pin(quiescer.enter(None, || false));
         assert!(!ends(&mut copied).await);
@@ -357,9 +379,9 @@ mod tests {
         let quiescer = Quiescer::default();
         quiescer.begin_replay();
         assert!(
-            !ends(quiescer.shut()).await
+            !ends(quiescer.shut(|| true)).await
                 && !quiescer
-                    .shut_unread(1, || Ok(std::thread::spawn(|| Ok(()))))
+                    .shut_unread(1, || true, || Ok(std::thread::spawn(|| Ok(()))))
                     .await
         );
         let mut waiting = Box::pin(quiescer.enter(None, || false));

@@ -159,12 +159,16 @@ impl Paused {
         let paused = Paused(mount);
         let quiescer = paused.0.quiescer();
         quiescer.is_wanted_shut.store(true, SeqCst);
-        paused.0.context().close_all_gates().await;
+
+        // A gate opens again if its write has waited too long. A paused mount could not close it.
+        let cx = paused.0.context();
+        let can_close_gates = cx.close_all_gates().await;
+        let is_ready = || !can_close_gates || cx.begin_closing_all().is_empty();
 
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
             && quiescer
-                .shut_unread(attempts, || {
+                .shut_unread(attempts, is_ready, || {
                     quiescer
                         .readers
                         .wake(fuse.as_raw_fd(), device, directory.to_owned())
@@ -177,7 +181,7 @@ impl Paused {
             );
         } else if can_resend {
             tracing::info!("the kernel will send the waiting requests of a mount again");
-            quiescer.shut().await;
+            quiescer.shut(is_ready).await;
         } else {
             return Err(io::Error::other(
                 "before Linux 6.9 this needs a path to the mount; unmount what covers it, or end \

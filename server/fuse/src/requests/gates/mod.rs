@@ -299,7 +299,8 @@ impl Context {
 
         let cx = self.for_request();
         self.spawn_until_stop(async move {
-            let _pass = cx.quiescer.enter_unlisted().await;
+            // A restart cannot wait for this, because a write that waits for it may hold the lock.
+            drop(cx.quiescer.enter_unlisted().await);
             let generation = cx.cache.generation(node).unwrap_or(0);
             let device = cx.invalidator.device_number();
             let closed = cx
@@ -354,14 +355,16 @@ impl Context {
         open
     }
 
-    /// Call this before the daemon gives all tokens up.
-    pub(crate) async fn close_all_gates(&self) {
+    /// Call this before the daemon gives all tokens up. Returns false if a gate would not close.
+    pub(crate) async fn close_all_gates(&self) -> bool {
         let open = self.begin_closing_all();
         let closing = async {
+            let mut have_closed = true;
             for node in open {
-                self.close_while(node, |gate| !gate.is_closed).await;
+                have_closed &= self.close_while(node, |gate| !gate.is_closed).await;
             }
+            have_closed
         };
-        let _ = timeout(RESTART_WAIT_MAX / 2, closing).await;
+        timeout(RESTART_WAIT_MAX / 2, closing).await == Ok(true)
     }
 }

@@ -101,7 +101,10 @@ impl Context {
     /// Returns if the fetch of a file's stores takes long, and there are none. It needs the inode's
     /// lock, which a slow write may hold. The write-backs that had begun have arrived by then.
     pub(crate) async fn until_sync_is_needless(&self, node: u64) {
-        sleep(CLOSE_WAIT_MAX).await;
+        // A write that waits for a restart holds that lock, and the restart waits for this call.
+        if !self.quiescer.is_wanted_shut.load(SeqCst) {
+            sleep(CLOSE_WAIT_MAX).await;
+        }
         if !self.has_only_clean_pages(node).await {
             std::future::pending().await
         }

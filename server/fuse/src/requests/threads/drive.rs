@@ -8,11 +8,13 @@
 //! Invariant: a FUSE thread waits only for the next request, or during a hand-over (`readers`).
 
 use crate::caller::Thread;
+use crate::helper::is_helper;
 use crate::requests::context::Context;
 use crate::requests::handler::Fuse;
 use fuser::Request;
 use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::task::Waker;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -39,6 +41,14 @@ fn prepare_thread(runtime: &Handle) {
     if !IS_PREPARED.replace(true) {
         std::mem::forget(runtime.enter());
         cluster::shell::tally::mark_request_thread();
+    }
+}
+
+impl Context {
+    /// Whether running requests may wait for this thread's, so that a restart must let them in.
+    pub(crate) fn passes_barriers(&self, thread: u32) -> bool {
+        let restarts = self.quiescer.is_wanted_shut.load(SeqCst);
+        self.invalidator.recognise(thread) || (restarts && is_helper(Thread(thread)))
     }
 }
 
@@ -186,7 +196,7 @@ macro_rules! operation {
             let _running = running;
             let _pass = $cx
                 .quiescer
-                .enter($copy, || $cx.invalidator.recognise($thread))
+                .enter($copy, || $cx.passes_barriers($thread))
                 .await;
             let _ = &$start;
             $body
