@@ -23,8 +23,8 @@ use std::sync::mpsc;
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-const PAGE: usize = 4096;
-const PAGES: usize = 1024;
+pub(super) const PAGE: usize = 4096;
+pub(super) const PAGES: usize = 1024;
 const CALLS: usize = 10_000;
 
 /// How often a token has waited for its gate in vain.
@@ -34,7 +34,7 @@ fn forced_tokens(cluster: &RealCluster) -> u32 {
 }
 
 /// A cluster in which each file gets a gate.
-fn always_cached(options: &Options) -> RealCluster {
+pub(super) fn always_cached(options: &Options) -> RealCluster {
     let cluster = RealCluster::up(options);
     on(&cluster, 1, "fs set dev cache=always");
     for node in 1..=options.nodes {
@@ -221,7 +221,7 @@ fn requests_of(cluster: &RealCluster, job: impl FnOnce()) -> usize {
 }
 
 /// A new file that is open for reading and writing.
-fn filled(path: &Path) -> File {
+pub(super) fn filled(path: &Path) -> File {
     let file = File::create_new(path).expect("a file");
     file.write_all_at(&vec![1; PAGES * PAGE], 0)
         .expect("a write");
@@ -246,51 +246,6 @@ fn is_cached(cluster: &RealCluster, file: &File) -> bool {
     file.read_exact_at(&mut vec![0; PAGES * PAGE], 0)
         .expect("a read");
     requests_of(cluster, || use_as_database(file)) * 100 <= CALLS * 15
-}
-
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn pages_outlast_their_descriptor() {
-    let cluster = always_cached(&Options::default());
-    let [near, far] = [1, 2].map(|node| cluster.mount(node).join("file"));
-    drop(filled(&near));
-    let asks_daemon = |file: &File| {
-        let before = Counts::read(&cluster);
-        file.read_exact_at(&mut vec![0; PAGES * PAGE], 0)
-            .expect("a read");
-        let counts = Counts::read(&cluster).since(&before);
-        let mut requests = counts.requests();
-        requests.any(|(name, count)| name == "read" && count > 0)
-    };
-    let open = || sys::open(&near, true, 0).expect("it opens");
-
-    // In the second round, a descriptor that only reads has brought the pages, without twins.
-    for (round, byte) in [(0, 7), (1, 8)] {
-        soon("a new descriptor finds the pages", || {
-            await_releases();
-            !asks_daemon(&open())
-        });
-        await_releases();
-        if round == 1 {
-            let reader = File::open(&near).expect("it opens");
-            rustix::fs::fadvise(&reader, 0, None, rustix::fs::Advice::DontNeed).expect("advice");
-            assert!(asks_daemon(&reader));
-        }
-
-        let file = open();
-        let writer = File::options().write(true).open(&far).expect("it opens");
-        let mut mapping = Mapping::new(&file, PAGE, true).expect("a mapping");
-        let at = round * PAGE / 2;
-        mapping.store(at, &[byte]).expect("a store");
-        writer.write_all_at(&[9], at as u64 + 1).expect("a write");
-        mapping.sync().expect("msync");
-        assert_eq!(fs::read(&far).expect("a read")[at..at + 3], [byte, 9, 1]);
-    }
-}
-
-/// The kernel sends RELEASE in the background.
-fn await_releases() {
-    sleep(Duration::from_millis(200));
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod names;
 mod nodes;
 mod posix;
 mod removed;
+mod retention;
 mod running;
 mod sharing;
 mod stores;
