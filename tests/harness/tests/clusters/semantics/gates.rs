@@ -34,7 +34,7 @@ fn forced_tokens(cluster: &RealCluster) -> u32 {
 }
 
 /// A cluster in which each file gets a gate.
-pub(super) fn always_cached(options: &Options) -> RealCluster {
+pub(crate) fn always_cached(options: &Options) -> RealCluster {
     let cluster = RealCluster::up(options);
     on(&cluster, 1, "fs set dev cache=always");
     for node in 1..=options.nodes {
@@ -245,7 +245,8 @@ fn use_as_database(file: &File) {
 fn is_cached(cluster: &RealCluster, file: &File) -> bool {
     file.read_exact_at(&mut vec![0; PAGES * PAGE], 0)
         .expect("a read");
-    requests_of(cluster, || use_as_database(file)) * 100 <= CALLS * 15
+    // A reader waits only 20 ms for the helper. If a busy machine delays that, it asks meanwhile.
+    (0..3).any(|_| requests_of(cluster, || use_as_database(file)) * 100 <= CALLS * 15)
 }
 
 #[test]

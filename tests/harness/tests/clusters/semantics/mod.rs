@@ -8,7 +8,7 @@ mod dirsync;
 mod echoes;
 mod feeds;
 mod file_ends;
-mod gates;
+pub(crate) mod gates;
 pub(crate) mod identity;
 mod inner_mounts;
 pub(crate) mod kernels;

@@ -5,6 +5,7 @@
 //! and a session of its own on Pulsar, and a whole ext4 of its own.
 
 use crate::common::{LONG, soon};
+use crate::semantics::gates::always_cached;
 use cluster::prng::Prng;
 use harness::LATE;
 use harness::cluster::{Options, Output, RealCluster, clock, run, sh};
@@ -237,7 +238,7 @@ fn lacking(name: &str) -> Option<String> {
 
 /// Prints the losses on both file systems. Pulsar must have none, even where ext4 has some.
 fn compare(names: &[&'static str], usual_cuts: u32) {
-    cut_power(names, usual_cuts, Beside::Ext4);
+    cut_power(RealCluster::up, names, usual_cuts, Beside::Ext4);
 }
 
 /// The file system whose losses a test prints for comparison. No verdict depends on them.
@@ -247,14 +248,19 @@ enum Beside {
     Ext4,
 }
 
-fn cut_power(names: &[&'static str], usual_cuts: u32, beside: Beside) {
+fn cut_power(
+    up: fn(&Options) -> RealCluster,
+    names: &[&'static str],
+    usual_cuts: u32,
+    beside: Beside,
+) {
     if let Some(need) = names.iter().copied().find_map(lacking) {
         let why = format!("{need} is not installed");
         assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{why}");
         return harness::skip(&why);
     }
 
-    let cluster = RealCluster::up(&Options::default());
+    let cluster = up(&Options::default());
     let mut ext4 = Ext4(Vec::new());
     let mut on_pulsar = Vec::new();
     let mut on_ext4 = Vec::new();
@@ -293,13 +299,20 @@ const GIT_AND_SQLITE: [&str; 4] = ["git:all", "git", "sqlite:delete", "sqlite:wa
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn git_and_sqlite_survive_power_cuts() {
-    cut_power(&GIT_AND_SQLITE, 2, Beside::Nothing);
+    cut_power(RealCluster::up, &GIT_AND_SQLITE, 2, Beside::Nothing);
 }
 
 #[test]
 #[ignore = "long: repeats the cuts"]
 fn git_and_sqlite_survive_many_cuts() {
     compare(&GIT_AND_SQLITE, 10);
+}
+
+#[test]
+#[ignore = "long: repeats the cuts"]
+fn cached_databases_survive_power_cuts() {
+    let names = ["postgres", "sqlite:delete", "sqlite:wal"];
+    cut_power(always_cached, &names, 10, Beside::Nothing);
 }
 
 #[test]
