@@ -8,7 +8,7 @@ mod dirsync;
 mod echoes;
 mod feeds;
 mod file_ends;
-pub(crate) mod gates;
+mod gates;
 pub(crate) mod identity;
 mod inner_mounts;
 pub(crate) mod kernels;
@@ -25,3 +25,5 @@ mod sync_command;
 mod turns;
 mod waits;
 mod watchers;
+
+pub(crate) use gates::always_cached;

@@ -5,7 +5,7 @@
 //! and a session of its own on Pulsar, and a whole ext4 of its own.
 
 use crate::common::{LONG, soon};
-use crate::semantics::gates::always_cached;
+use crate::semantics::always_cached;
 use cluster::prng::Prng;
 use harness::LATE;
 use harness::cluster::{Options, Output, RealCluster, clock, run, sh};
