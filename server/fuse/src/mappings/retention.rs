@@ -5,7 +5,7 @@
 //! - The kernel has got no page of a *retained* file since that close. So each page has the twin
 //!   that it would have if the descriptor had stayed open.
 //! - A file is retained only while the kernel knows its inode, which bounds the table.
-//! - No twin of an open file leaves the memory while a file is retained.
+//! - The twins of retained files leave first when the table is nearly full.
 //!
 //! Excludes: whether the pages are still current (`kernel`).
 
