@@ -162,8 +162,8 @@ impl Paused {
 
         // A gate opens again if its write has waited too long. A paused mount could not close it.
         let cx = paused.0.context();
-        let can_close_gates = cx.close_all_gates().await;
-        let is_ready = || !can_close_gates || cx.begin_closing_all().is_empty();
+        let stuck = cx.close_all_gates().await;
+        let is_ready = || cx.begin_closing_all().is_subset(&stuck);
 
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)

@@ -8,7 +8,7 @@
 //! time, without a drop of pages.
 //!
 //! Invariants:
-//! - The token leaves through a closed gate, or after `CLOSE_WAIT_MAX`.
+//! - The token leaves through a closed gate, or after `CLOSE_WAIT_MAX` or `CLOSE_ALL_WAIT_MAX`.
 //! - No wait for a gate lacks a limit, because the waiter may hold the inode's lock or a page.
 //! - A closing fails while the cluster is out of reach, so that a killed writer can end.
 //! - A request that holds that lock gives the pin up while it waits for another node.
@@ -42,12 +42,14 @@ use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The attribute for which a write asks.
 pub(crate) const CAPABILITY: &[u8] = b"security.capability";
 /// How long a token waits for its gate. A write can wait for a slow file that holds its buffer.
 const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// How long a restart waits for all gates. It refuses by itself after 10 s without progress.
+const CLOSE_ALL_WAIT_MAX: Duration = Duration::from_secs(4);
 /// A sync that takes so long lends its token, so that this need not leave through an open gate.
 const LEND_AFTER: Duration = Duration::from_millis(100);
 /// How long a write waits for a restart that has not yet paused the mount.
@@ -355,16 +357,18 @@ impl Context {
         open
     }
 
-    /// Call this before the daemon gives all tokens up. Returns false if a gate would not close.
-    pub(crate) async fn close_all_gates(&self) -> bool {
-        let open = self.begin_closing_all();
-        let closing = async {
-            let mut have_closed = true;
-            for node in open {
-                have_closed &= self.close_while(node, |gate| !gate.is_closed).await;
+    /// Call this before the daemon gives all tokens up. Returns the files whose gates would not
+    /// close.
+    pub(crate) async fn close_all_gates(&self) -> BTreeSet<u64> {
+        let end = Instant::now() + CLOSE_ALL_WAIT_MAX;
+        let mut stuck = BTreeSet::new();
+        for node in self.begin_closing_all() {
+            let closing = self.close_while(node, |gate| !gate.is_closed);
+            if timeout_at(end, closing).await != Ok(true) {
+                tracing::info!(node, "a token leaves through an open gate");
+                stuck.insert(node);
             }
-            have_closed
-        };
-        timeout(RESTART_WAIT_MAX / 2, closing).await == Ok(true)
+        }
+        stuck
     }
 }

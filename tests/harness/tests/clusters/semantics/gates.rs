@@ -344,14 +344,8 @@ fn files_of_one_node_are_cached() {
     }
 }
 
-/// semantics.md: the write that outlasts the limit.
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn no_token_waits_for_a_stuck_write() {
-    let cluster = always_cached(&Options::default());
-    let [near, far] = [1, 2].map(|node| cluster.mount(node).join("file"));
-    let file = filled(&near);
-
+/// Runs a job while a write of "near" to the file's start is stuck in the kernel.
+fn beside_a_stuck_write(file: &File, job: impl FnOnce() + Send) {
     // The write's buffer lies in a file of a frozen cluster.
     let slow = RealCluster::up(&Options {
         nodes: 1,
@@ -374,7 +368,6 @@ fn no_token_waits_for_a_stuck_write() {
     });
     scope(|scope| {
         let (tell, told) = mpsc::channel();
-        let file = &file;
         scope.spawn(move || {
             tell.send(nix::unistd::gettid()).expect("the test waits");
             buffer.write_to(0, file, 0).expect("the near write");
@@ -385,14 +378,46 @@ fn no_token_waits_for_a_stuck_write() {
             fs::read_to_string(&call).is_ok_and(is_writing)
         });
 
-        let writing = scope.spawn(|| sys::open(&far, true, 0)?.write_all_at(b"far", 4));
+        let job = scope.spawn(job);
         let begun = clock();
-        while !writing.is_finished() && clock() - begun < Duration::from_secs(30) {
+        while !job.is_finished() && clock() - begun < Duration::from_secs(30) {
             sleep(Duration::from_millis(10));
         }
-        let has_ended = writing.is_finished();
+        let has_ended = job.is_finished();
         kill(daemon, Signal::SIGCONT).expect("it continues");
-        assert!(has_ended, "the far write waits");
+        assert!(has_ended, "the job waits for the write");
+    });
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restart_awaits_a_slow_write() {
+    /// The daemon's limit. A busy machine delays an ordinary write by seconds too.
+    const PATIENCE: Duration = Duration::from_secs(4);
+
+    let cluster = always_cached(&Options::default());
+    let file = filled(&cluster.mount(1).join("file"));
+    beside_a_stuck_write(&file, || {
+        let begun = clock();
+        pulsar(&cluster, 1, &["restart"]);
+        assert!(clock() - begun >= PATIENCE);
+    });
+
+    for mount in cluster.mounts() {
+        assert_eq!(&fs::read(mount.join("file")).expect("a read")[..4], b"near");
+    }
+}
+
+/// semantics.md: the write that outlasts the limit.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_token_waits_for_a_stuck_write() {
+    let cluster = always_cached(&Options::default());
+    let [near, far] = [1, 2].map(|node| cluster.mount(node).join("file"));
+    let file = filled(&near);
+    beside_a_stuck_write(&file, || {
+        let far = sys::open(&far, true, 0).expect("it opens");
+        far.write_all_at(b"far", 4).expect("the far write");
     });
 
     assert_eq!(forced_tokens(&cluster), 1);
