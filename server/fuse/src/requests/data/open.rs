@@ -193,7 +193,8 @@ impl Context {
         let maps_earlier_pages = writes_pages && self.cache.may_map_pages(node);
         let needs_twins = maps_earlier_pages && !has_twins;
         if maps_earlier_pages && has_twins {
-            self.watch_kept_pages(attributes, handle, Thread(opener.unwrap_or(0)));
+            let mapper = Thread(opener.unwrap_or(actor.process));
+            self.watch_kept_pages(attributes, handle, mapper);
         }
         if flags.0 & FOR_EXEC != 0 {
             self.note_run(attributes, handle, actor.process);
