@@ -44,7 +44,8 @@ const TIDY: &str = "tidy";
 const CLUSTER_LIMIT: Duration = Duration::from_secs(420);
 /// Checks that compute get only the time that the clusters leave.
 const LIMIT: Duration = Duration::from_secs(3600);
-/// In `ci long`, booted machines can take all that time for an hour.
+/// The build lasts as long as all clusters together. In `ci long`, booted machines can also take
+/// all time for an hour.
 const LONG_LIMIT: Duration = Duration::from_secs(4 * 3600);
 const CLIPPY: &str = "clippy -q --workspace --all-targets -- -D warnings";
 /// The targets lie outside the workspace. They get its versions of all dependencies.
@@ -153,11 +154,11 @@ impl Plan {
         } else {
             " --bin pulsar"
         };
-        self.cargo(
-            "build",
-            Depth::Quick,
-            &format!("build --workspace{own}{}", self.targets()),
-        )
+        let args = format!("build --workspace{own}{}", self.targets());
+        Job {
+            limit: LONG_LIMIT,
+            ..self.cargo("build", Depth::Quick, &args)
+        }
     }
 
     /// The jobs that can begin at once. One of them builds the others.
