@@ -25,7 +25,7 @@ fn wait_at(cluster: &RealCluster, ips: [&str; 3]) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "long: a further case"]
 fn a_cluster_survives_a_new_subnet() {
     let cluster = with_network();
     write_synced(&cluster.mount(1).join("file"), b"kept");
@@ -74,7 +74,7 @@ fn a_taken_port_costs_no_daemon() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "long: a further case"]
 fn nodes_swap_their_addresses() {
     let cluster = with_network();
     for new in [

@@ -315,13 +315,13 @@ fn a_problem_is_told_once_everywhere() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn alerts_never_stop_in_silence() {
     run(&[START_HANGS, DAMAGED, REMOVED]);
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and libfaketime"]
+#[ignore = "long: a further case"]
 fn crashes_repeats_and_forecasts_are_told() {
     let options = Options {
         nodes: 1,
@@ -332,7 +332,7 @@ fn crashes_repeats_and_forecasts_are_told() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn second_volumes_and_dead_destinations_are_told() {
     let options = Options {
         nodes: 1,

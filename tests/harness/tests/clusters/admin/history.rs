@@ -106,7 +106,7 @@ fn run(nodes: usize, script: &str) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn commands_outlive_nodes_without_their_secrets() {
     run(3, &format!("{COMMANDS}{LOSSES}"));
 }

@@ -76,7 +76,7 @@ fn doctor_reports_mistakes_but_no_secrets() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn interrupted_mount_leaves_no_mount() {
     let cluster = RealCluster::up(&Options::default());
     let sh = |line: &str| on_first(&cluster, line);

@@ -27,7 +27,7 @@ fn leader(cluster: &RealCluster) -> usize {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "long: a further case"]
 fn timings_change_under_programs() {
     let cluster = RealCluster::up(&Options::default());
     add(&cluster, "sleeper", "sh", "exec sleep 999");

@@ -153,7 +153,7 @@ fn script(script: &str) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_reversal_spares_the_site_in_production() {
     script(SKIPPED_STEP);
 }
@@ -201,7 +201,7 @@ fn a_broken_stream_hides_no_loss() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_replica_looks_after_itself() {
     script(OWN_CARE);
 }

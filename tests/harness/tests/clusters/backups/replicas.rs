@@ -246,7 +246,7 @@ fn a_replica_keeps_its_snapshots() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_direction_turns_both_ways() {
     script(1, BOTH_WAYS);
 }
@@ -276,7 +276,7 @@ fn no_users_receiver_stops_a_restore() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_old_source_keeps_excluded_files() {
     script(1, FULL_OLD_SOURCE);
 }
@@ -324,7 +324,7 @@ fn the_warning_ends_with_the_drill() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_removed_sender_strands_nothing_silently() {
     script(3, REMOVED_SENDER);
 }

@@ -155,7 +155,7 @@ fn run(cluster: &RealCluster, script: &str) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_deletion_takes_a_restores_source() {
     let cluster = two_nodes();
     run(&cluster, SPOILED);
@@ -163,7 +163,7 @@ fn no_deletion_takes_a_restores_source() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn overlapping_restores_leave_no_mixture() {
     let cluster = two_nodes();
     run(&cluster, SPOILED);
@@ -181,7 +181,7 @@ fn a_killed_restore_waits_for_acknowledgement() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restores_holds_outlast_a_power_failure() {
     let cluster = two_nodes();
     run(&cluster, SPOILED);
@@ -195,7 +195,7 @@ fn a_restores_holds_outlast_a_power_failure() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_file_changes_beneath_a_program() {
     run(&two_nodes(), PROGRAMS);
 }
@@ -265,7 +265,7 @@ test "$(versions n2/wiki)" = '1500 old'; one snapshot delete dev $(ls n1/.snapsh
 "#;
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_second_directory_counts_as_interrupted() {
     run(&two_nodes(), KILLED_BETWEEN);
 }

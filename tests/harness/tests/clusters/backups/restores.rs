@@ -114,7 +114,7 @@ restore many --allow-old-times; grep 'a full backup is due.* 2000 ' said; test "
 "#;
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn backups_by_date_find_restored_files() {
     super::sites::run(1, BACKUPS);
 }

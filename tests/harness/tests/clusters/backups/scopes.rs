@@ -168,7 +168,7 @@ touch end; wait $writer
 "#;
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_present_costs_the_neighbours_no_space() {
     sites::run(1, &format!("{PREAMBLE}{NEIGHBOURS}"));
 }

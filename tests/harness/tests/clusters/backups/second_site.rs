@@ -213,7 +213,7 @@ fn no_mode_locks_a_receiver_out() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_copy_is_adopted_and_mended() {
     run(ADOPTION);
 }
@@ -233,7 +233,7 @@ fn no_kill_leaves_half_a_copy() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_full_source_allows_removals() {
     run(FULL_SOURCE);
 }

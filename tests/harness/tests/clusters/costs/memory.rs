@@ -135,7 +135,7 @@ impl Drop for MemoryGroup {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_cache_gives_way_to_a_program() {
     give_way_after_reads_of(128 << 10);
 }
@@ -192,7 +192,7 @@ fn give_way_after_reads_of(piece_bytes: u64) {
 
 /// Each change of a directory's owner can begin a flush that no call waits for.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn new_owners_pile_up_no_flushes() {
     const CHANGES: u32 = 5000;
     const GROWTH_BYTES_MAX: u64 = 32 * MIB;

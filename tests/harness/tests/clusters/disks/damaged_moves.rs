@@ -147,7 +147,7 @@ fn the_last_copy_inherits_each_block() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_removal_waits_for_the_absent_copy() {
     let pair = Pair::new();
     pair.cluster.stop(&[2]);
@@ -170,7 +170,7 @@ fn a_removal_waits_for_the_absent_copy() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn waiting_commands_name_the_absent_disk() {
     let pair = Pair::new();
     pair.cluster.stop(&[2]);
@@ -191,7 +191,7 @@ fn waiting_commands_name_the_absent_disk() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_zeroed_bitmap_harms_no_file() {
     let pair = Pair::new();
     pair.cluster.stop(&[2]);

@@ -147,7 +147,7 @@ fn a_short_ssd_names_its_size() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn status_names_a_hung_ssd() {
     let ssd = Faulty::new("100M");
     let cluster = three_copies();

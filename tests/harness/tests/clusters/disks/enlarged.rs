@@ -71,7 +71,7 @@ fn disks_grow_and_survive_a_restore() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn thin_disks_shrink_after_removals() {
     let cluster = RealCluster::up(&Options {
         nodes: 1,

@@ -207,7 +207,7 @@ fn a_full_disk_waits_for_space() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn disks_open_despite_slow_bad_sectors() {
     let (disk, cluster) = cluster_with_bad_disk();
     write_all(cluster.mount(1), "a")

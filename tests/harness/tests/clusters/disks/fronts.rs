@@ -107,7 +107,7 @@ fn fronts_come_and_go_under_load() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn one_command_replaces_a_pulled_ssd() {
     let flash = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     sh(flash.path(), "truncate -s 100M ssd");
@@ -160,7 +160,7 @@ fn lose_back(cluster: &RealCluster, back: &str) {
 
 /// The SSD has space for the fronts of two small disks, or for that of a disk of 1 GiB.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_new_disk_inherits_the_ssd() {
     let cluster = three();
     let ssd = path(&cluster, "ssd");
@@ -193,7 +193,7 @@ fn a_new_disk_inherits_the_ssd() {
 
 /// The SSD's image lacks the old front, like an SSD after a crash in `disk replace`.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn replace_remembers_an_erased_front() {
     let cluster = three();
     let [ssd, back, new] = ["ssd", "back", "new"].map(|name| path(&cluster, name));
@@ -216,7 +216,7 @@ fn replace_remembers_an_erased_front() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_cancel_may_precede_the_copying() {
     let flash = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     sh(flash.path(), "truncate -s 100M ssd");
@@ -238,7 +238,7 @@ fn a_cancel_may_precede_the_copying() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn moves_survive_cancels_and_bad_sectors() {
     let flash = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     sh(flash.path(), "truncate -s 100M ssd");
@@ -301,7 +301,7 @@ fn the_settings_outlast_a_wrong_ssd() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restored_half_catches_up() {
     let cluster = RealCluster::up(&Options {
         disk_size: "300M",
@@ -356,7 +356,7 @@ fn restore_the_third(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_loss_protects_a_forgotten_front() {
     let cluster = RealCluster::up(&Options {
         disk_size: "300M",
@@ -388,7 +388,7 @@ fn a_loss_protects_a_forgotten_front() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restored_machine_regains_its_newer_ssd() {
     let cluster = three();
     let [ssd, added] = ["ssd", "added"].map(|name| path(&cluster, name));
@@ -418,7 +418,7 @@ fn a_restored_machine_regains_its_newer_ssd() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_node_adopts_both_halves() {
     let cluster = RealCluster::up(&Options {
         disk_size: "300M",

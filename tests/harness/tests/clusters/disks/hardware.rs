@@ -76,13 +76,13 @@ fn status_names_a_full_system_disk() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_reboot_costs_no_size_or_snapshot() {
     run(&Options::default(), REBOOT);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn status_names_dropped_jumbo_frames() {
     let options = Options {
         netns: true,

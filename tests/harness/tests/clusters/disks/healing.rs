@@ -203,7 +203,7 @@ fn no_worn_disk_gets_the_only_copy() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_advice_replaces_a_worn_disk() {
     let cluster = cluster_of(3, "1G");
     write_files(&cluster.mount(2));
@@ -486,7 +486,7 @@ fn has_note(status: &Value, code: &str) -> bool {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn removing_files_makes_space_to_heal() {
     let cluster = cluster_of(3, "1G");
     sh(&cluster.mount(1), "seq 500000 >old; sync old");

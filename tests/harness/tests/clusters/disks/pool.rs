@@ -132,7 +132,7 @@ fn a_cluster_moves_to_other_machines() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn removed_files_make_space_for_others() {
     let cluster = RealCluster::up(&Options::default());
     let first = cluster.mount(1);
@@ -267,7 +267,7 @@ fn trims_and_drains_spare_busy_writers() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn new_disks_get_existing_data() {
     let cluster = RealCluster::up(&Options::default());
     let sum = sh(

@@ -82,7 +82,7 @@ impl Site {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_shutdown_keeps_the_working_copy_current() {
     let site = Site::new();
     // Only reads fail, so that no checkpoint finds the fault by chance.
@@ -140,7 +140,7 @@ fn commands_read_the_other_copies_first() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_probing_node_still_manages_tokens() {
     let site = Site::new();
     sh(&site.cluster.mount(1), "touch $(seq 30); sync $(seq 30) .");
@@ -162,7 +162,7 @@ fn a_probing_node_still_manages_tokens() {
 
 /// The default intervals would take an hour. Only reads fail, so no write can find the faults.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn idle_devices_are_read() {
     let site = Site::new();
     site.restart_with("probe_hdd_s = 1\nprobe_ssd_s = 1");
@@ -176,7 +176,7 @@ fn idle_devices_are_read() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_dead_back_confirms_no_last_copy() {
     let site = Site::new();
     site.cluster.stop(&[3]);

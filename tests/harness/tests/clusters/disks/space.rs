@@ -9,7 +9,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_absent_mirror_stops_no_growth() {
     let cluster = RealCluster::up(&Options {
         nodes: 5,
@@ -112,7 +112,7 @@ fn nodes_share_the_last_region() {
 
 /// A replaced file lingers for a moment, and a node frees large files in the background.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn freed_space_serves_other_nodes_at_once() {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["mkfs", "small", "--size", "128M"]);

@@ -219,7 +219,7 @@ for _ in range(2000): os.fstat(reader); time.sleep(.05)
 ";
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_pages_outlive_a_dead_writer() {
     let cluster = RealCluster::up(&Options {
         netns: true,
@@ -523,7 +523,7 @@ fn syncfs_reports_a_loss_to_each_process() {
 /// The kernel has 128 places for the reads that fill its cache. With one copy, one dead node is
 /// enough to make blocks absent.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn absent_blocks_stop_no_other_read() {
     let cluster = RealCluster::up(&Options {
         copies: 1,

@@ -222,7 +222,7 @@ fn an_acknowledged_loss_fails_only_fsync() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_acknowledgement_reaches_a_restarting_node() {
     let Some(cluster) = cluster() else { return };
     let mut script = Session::start(&cluster);

@@ -144,7 +144,7 @@ fn an_expiry_waits_for_running_time() {
 
 /// With one node down, the clocks have no majority, and the wrong one is the earliest.
 #[test]
-#[ignore = "needs root, /dev/fuse and libfaketime"]
+#[ignore = "long: a further case"]
 fn a_dead_battery_misdates_no_failure() {
     let cluster = RealCluster::up(&Options {
         nodes: 3,

@@ -185,7 +185,7 @@ fn received_bytes(cluster: &RealCluster, node: usize) -> u64 {
 
 /// An SSD without power-loss protection needs as long for a durable write as a rotating disk.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn writers_share_links_despite_slow_flushes() {
     const NODES: [usize; 3] = [1, 2, 3];
     let mut disks = Vec::new();

@@ -20,7 +20,7 @@ os.write(log, b'late'); os.kill(daemon, signal.SIGSTOP); time.sleep(9999)
 ";
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn look_ups_and_snapshots_cost_nothing() {
     let cluster = RealCluster::up(&Options::default());
     let near = cluster.mount(1);

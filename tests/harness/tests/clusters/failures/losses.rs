@@ -139,7 +139,7 @@ fn a_stop_that_loses_data_fails() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_stop_needs_no_writable_record() {
     let cluster = RealCluster::up(&Options::default());
     let twin = "state/n1/data/losses.json.twin";
@@ -153,7 +153,7 @@ fn a_stop_needs_no_writable_record() {
 
 /// Only the kernel has the stores. The second mapping has none, so its file loses nothing.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_stop_that_loses_stores_fails() {
     let cluster = RealCluster::up(&Options::default());
     sh(

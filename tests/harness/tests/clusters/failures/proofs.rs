@@ -52,7 +52,7 @@ fn grants_outlive_a_crash_and_a_stop() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_rebooted_node_cannot_tell() {
     let cluster = RealCluster::up(&Options::default());
     for (name, has_rival) in [("untouched", false), ("taken", true)] {
@@ -133,7 +133,7 @@ fn the_wait_ends_with_the_last_lock() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restart_leaks_no_unproved_lock() {
     let cluster = three_copies();
     sh(cluster.dir(), "mkdir second");

@@ -74,7 +74,7 @@ fn assert_no_stall(cluster: &RealCluster, calls: &[JoinHandle<()>; 2]) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn status_names_the_chain_of_a_stall() {
     let (disk, cluster) = cluster_with_bad_disk();
     let calls = sync_and_stat(&cluster, 1, || disk.order("hang"));
@@ -152,7 +152,7 @@ fn a_snapshot_outlasts_a_hanging_disk() {
 
 /// A command that has waited for its own node must not take the work of the meantime for its state.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_returning_node_takes_no_late_snapshot() {
     /// A snapshot keeps trying for 15 s.
     const ABSENCE: Duration = Duration::from_secs(17);
@@ -182,7 +182,7 @@ fn a_returning_node_takes_no_late_snapshot() {
 
 /// The death of a node begins a recovery, which then waits for the disk too.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_snapshot_outlasts_a_stalled_recovery() {
     let (disk, cluster) = cluster_with_bad_disk();
     let mut file = File::create(cluster.mount(1).join("file")).expect("a file");
@@ -202,7 +202,7 @@ fn a_snapshot_outlasts_a_stalled_recovery() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn slow_disks_and_locks_are_no_stalls() {
     let (disk, cluster) = cluster_with_bad_disk();
     let lock = File::create(cluster.mount(1).join("lock")).expect("a file");

@@ -154,7 +154,7 @@ fn a_read_only_node_keeps_serving() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_read_only_node_serves_last_copies() {
     run(LAST_COPY);
 }
@@ -184,13 +184,13 @@ fn a_hanging_node_keeps_serving() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_slow_system_disk_gets_a_note() {
     run(SLOW);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_full_node_follows_and_keeps_losses() {
     run(FULL);
 }

@@ -72,7 +72,7 @@ fn a_held_write_behind_saves_nothing() {
 /// A new directory's inode reaches the disks before its entry. Some of these crashes come between
 /// the two writes.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn lost_directories_take_no_files() {
     let Some(cluster) = cluster() else { return };
     let mut directories = Vec::new();
@@ -300,7 +300,7 @@ fn a_crash_reports_what_it_loses() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn programs_outlive_crashes() {
     crash_under_programs(3);
 }

@@ -23,7 +23,7 @@ fn fd_keepers(cluster: &RealCluster) -> Vec<i32> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_failed_restart_loses_nothing() {
     let Some(cluster) = cluster() else { return };
     let mount = cluster.mount(1);
@@ -92,7 +92,7 @@ fn a_failed_restart_loses_nothing() {
 
 /// The second daemon never enters its cluster, and so never serves the mount.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_daemon_outside_its_cluster_restarts() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "echo kept > file; sync file");
@@ -115,7 +115,7 @@ fn a_daemon_outside_its_cluster_restarts() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_dead_fd_keeper_is_replaced() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "echo kept > file; sync file");
@@ -137,7 +137,7 @@ fn a_dead_fd_keeper_is_replaced() {
 
 /// After a crash, the mounts continue in any order.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn nested_mounts_restart_after_a_crash() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "mkdir inner; sync inner .");

@@ -43,7 +43,7 @@ pub(crate) fn cluster() -> Option<RealCluster> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn programs_outlive_restarts() {
     restart_under_programs(2);
 }
@@ -221,7 +221,7 @@ fn restarts_keep_locks_after_other_notices() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn released_locks_never_come_back() {
     let Some(cluster) = cluster() else { return };
     let files =
@@ -321,7 +321,7 @@ fn busy_readers_need_no_resend() {
 
 /// The absent node keeps its change only if both others remember what they have used.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restart_waits_for_an_absent_node() {
     let cluster = RealCluster::up(&Options::default());
     let mut holder = Session::start(&cluster);

@@ -464,7 +464,7 @@ fn followers_can_write_after_a_start() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn start_waits_for_the_mounts() {
     let cluster = RealCluster::up(&Options::default());
     let app = Tree(cluster.dir().join("app"));

@@ -60,7 +60,7 @@ fn below_the_mounts(cluster: &RealCluster) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn synced_records_survive_restarts() {
     let restarts = std::env::var("PULSAR_RESTARTS").map_or(RESTARTS, |n| {
         n.parse().expect("PULSAR_RESTARTS is a number")
@@ -189,7 +189,7 @@ fn recent_data_survives_a_clean_stop() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn two_nodes_recover_after_each_restart() {
     let cluster = RealCluster::up(&Options {
         nodes: 2,
@@ -243,7 +243,7 @@ fn restarts_never_uncover_the_mount_point() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_late_disk_returns_with_its_data() {
     let cluster = RealCluster::up(&Options {
         nodes: 2,
@@ -358,7 +358,7 @@ fn mounts_stay_unmounted() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn stop_and_unmount_need_no_majority() {
     let cluster = RealCluster::up(&Options {
         nodes: 5,

@@ -32,7 +32,7 @@ fn a_stop_blocks_who_loses_a_lock() {
 
 /// Each kernel before Linux 6.9 takes this path.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn crashes_without_a_wait_block_programs() {
     run("sed -i '1i hold_s = 0' state/n1/pulsar.toml; on 1 restart; lose_a_lock crash");
 }
@@ -56,13 +56,13 @@ fn open_files_end_with_a_stop() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_start_opens_a_sandbox() {
     run("keep_sandboxes");
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn one_unmount_removes_a_restored_mount() {
     run("unmount_beside_a_sandbox");
 }
@@ -80,7 +80,7 @@ fn dev_down_ends_a_starting_driver() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_driver_restarts_containers_after_a_stop() {
     run("restart_containers");
 }
@@ -92,7 +92,7 @@ fn no_successor_shares_an_old_mapping() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_late_mapping_changes_no_file() {
     run("map_late");
 }

@@ -111,7 +111,7 @@ fn an_image_awaits_the_last_members() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_peer_shows_a_restored_member() {
     let cluster = with_three_copies();
     back_up(&cluster, 3);

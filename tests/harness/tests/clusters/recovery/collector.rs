@@ -31,7 +31,7 @@ fn removed_file(cluster: &RealCluster, node: usize) -> File {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn space_comes_back_after_a_crash() {
     let cluster = RealCluster::up(&Options::default());
     sh(&cluster.mount(2), "echo kept > kept; sync kept");

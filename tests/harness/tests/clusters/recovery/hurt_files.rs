@@ -39,7 +39,7 @@ fn sector_with(pair: &Pair, node: usize, text: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_check_names_what_is_away() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -92,7 +92,7 @@ fn the_check_names_lost_files_and_snapshots() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn repairs_free_unused_blocks_without_tags() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -134,7 +134,7 @@ fn with_older_inode() -> Pair {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn older_versions_wait_for_the_administrator() {
     let pair = with_older_inode();
     let cluster = &pair.cluster;
@@ -180,7 +180,7 @@ fn offline_repairs_keep_older_versions() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_check_names_the_next_step() {
     let pair = Pair::new();
     let cluster = &pair.cluster;

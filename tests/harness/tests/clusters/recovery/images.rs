@@ -89,7 +89,7 @@ fn files_when_whole(cluster: &RealCluster) -> String {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restored_machine_returns_by_itself() {
     let cluster = with_image();
     for _ in 0..3 {
@@ -159,7 +159,7 @@ fn a_split_can_keep_the_majority() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_split_can_keep_the_minority() {
     let cluster = split(&Options::default());
     let mut load = RescueLoad::start(&cluster, &[2, 3]);

@@ -132,7 +132,7 @@ fn two_of_five_nodes_are_replaced() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn first_node_leaves_after_its_copies() {
     let cluster = RealCluster::up(&Options::default());
     let load = Load::start(cluster.mount(2).join("load"));
@@ -431,7 +431,7 @@ fn votes_again(cluster: &RealCluster, node: usize, files: u32) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn voters_without_raft_state_rejoin() {
     let cluster = RealCluster::up(&Options::default());
     let state = |node: usize| cluster.dir().join(format!("state/n{node}/data/raft.redb"));

@@ -61,7 +61,7 @@ fn hasty_commands_hide_no_loss() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn damaged_files_destroy_no_new_ones() {
     let cluster = without_n3();
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));

@@ -84,7 +84,7 @@ fn has_problem(cluster: &RealCluster, code: &str) -> bool {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn interrupted_repairs_list_their_files() {
     let pair = with_lost_leaf();
     let cluster = &pair.cluster;
@@ -133,7 +133,7 @@ fn a_finished_repair_leaves_no_loss() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn offline_repairs_name_their_files_first() {
     let pair = with_lost_leaf();
     let mut command = offline_repair(&pair.cluster);
@@ -146,7 +146,7 @@ fn offline_repairs_name_their_files_first() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn offline_repairs_keep_bounds_and_features() {
     let pair = with_lost_leaf();
     let cluster = &pair.cluster;
@@ -169,7 +169,7 @@ fn offline_repairs_keep_bounds_and_features() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn lost_limits_stop_only_their_accounts() {
     let pair = Pair::new();
     let cluster = &pair.cluster;

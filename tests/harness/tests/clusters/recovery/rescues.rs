@@ -67,7 +67,7 @@ fn rescue_without_n2(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_frozen_node_spoils_no_rescue() {
     let cluster = RealCluster::up(&Options::default());
     let mut load = diverge(&cluster);
@@ -142,7 +142,7 @@ fn accept_loss(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_accepted_loss_fails_a_waiting_fsync() {
     let cluster = RealCluster::up(&Options::default());
     write_first_version(&cluster);
@@ -238,7 +238,7 @@ fn pending_frees_spare_the_kept_file() {
 
 /// The file of `O_TMPFILE` is older than the lost writes, so the revert keeps its inode.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn old_descriptors_neither_link_nor_lock() {
     let cluster = RealCluster::up(&Options::default());
     write_first_version(&cluster);

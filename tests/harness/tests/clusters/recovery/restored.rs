@@ -101,7 +101,7 @@ fn agreeing_disks_continue_with_all_members() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn differing_disks_continue_after_recover() {
     let cluster = backed_up();
     cluster.stop(&[1]);
@@ -143,7 +143,7 @@ fn differing_disks_continue_after_recover() {
 /// n1 is the only node with a store, but that store is behind. Its old copies would replace the
 /// current ones.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn recover_refuses_a_store_behind_running_disks() {
     let cluster = RealCluster::up(&Options::default());
     cluster.stop(&[1]);

@@ -125,7 +125,7 @@ fn quotas_are_exact_after_a_revert() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_revert_undoes_the_first_quota() {
     let cluster = with_two_disks();
     lose(&cluster, || limit(&cluster));
@@ -152,7 +152,7 @@ fn spawn_on_n2(cluster: &RealCluster, args: &[&str]) -> Child {
 
 /// Pipes hold a sender and a receiver in the middle of their work.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_revert_ends_streams() {
     let cluster = with_three_copies(RealCluster::up(&Options::default()));
     sh(
@@ -199,7 +199,7 @@ fn a_revert_ends_streams() {
 
 /// Both sides give the same inode numbers to links with other targets.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn links_in_snapshots_follow_a_revert() {
     let cluster = with_three_copies(RealCluster::up(&Options::default()));
     let link = |target: &str| {
@@ -225,7 +225,7 @@ fn links_in_snapshots_follow_a_revert() {
 
 /// The three file systems revert one after the other.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn services_restart_with_their_file_systems() {
     let cluster = with_three_copies(with_network());
     let seen = cluster.dir().join("state/seen");
@@ -288,7 +288,7 @@ fn services_restart_with_their_file_systems() {
 
 /// Only the checkpoints go back. The directory keeps the work that the program has finished since.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_outdated_checkpoint_destroys_no_results() {
     if !has_criu() {
         return;
@@ -330,7 +330,7 @@ fn an_outdated_checkpoint_destroys_no_results() {
 
 /// No description names the file system. The last program has only a mapping of its own file.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn services_restart_with_their_open_files() {
     let cluster = with_three_copies(RealCluster::up(&Options::default()));
     let mount = cluster.mount(2);

@@ -45,7 +45,7 @@ fn until_repaired(cluster: &RealCluster) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_choice_names_mounts_and_snapshots() {
     let cluster = diverged_after(|cluster| {
         pulsar(cluster, 2, &["snapshot", "create", "dev@safety"]);
@@ -84,7 +84,7 @@ fn a_choice_names_mounts_and_snapshots() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_replacement_drops_the_later_side() {
     let cluster = diverged();
     sh(cluster.dir(), "mv state/n1/disk.img loose");

@@ -84,7 +84,7 @@ fn outage_snapshots_show_no_older_contents() {
 
 /// All three snapshots and the image date from one epoch.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn images_keep_the_snapshots_before_them() {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["fs", "set", "dev", "copies=1", "--yes"]);

@@ -89,7 +89,7 @@ fn three_restored_disks_give_one_tree() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_only_good_copies_survive_a_resync() {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["fs", "set", "dev", "copies=3"]);
@@ -213,7 +213,7 @@ fn forget_an_absence(cluster: &RealCluster) -> String {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_disk_proves_a_forgotten_time() {
     let cluster = RealCluster::up(&Options::default());
     let written = forget_an_absence(&cluster);

@@ -243,7 +243,7 @@ fn offline_tools_refuse_a_newer_level() {
 /// A power loss can come after an `fsync` in a new mirror, and before the disks have the
 /// configuration with it.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn repairs_refuse_a_configuration_without_growth() {
     let cluster = RealCluster::up(&Options::default());
     let known = cluster.status(1).expect("a status")["mirrors"]

@@ -134,7 +134,7 @@ fn cut_power_under_a_writer(cluster: &RealCluster, file: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: a further case"]
 fn an_upgrade_survives_power_failures() {
     let Some(previous) = release("last") else {
         return;
@@ -202,7 +202,7 @@ fn the_last_release_refuses_a_new_cluster() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: a further case"]
 fn a_restored_old_program_stays_out() {
     let Some(previous) = release("last") else {
         return;

@@ -146,7 +146,7 @@ fn a_lost_dirsync_change_returns_an_error() {
 
 /// A scanner skips a directory whose times it knows. Here its entries lie on several mirrors.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn synced_names_keep_their_directorys_times() {
     let cluster = RealCluster::up(&Options::default());
     sh(&cluster.mount(1), "mkdir notes");

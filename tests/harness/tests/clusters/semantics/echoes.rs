@@ -184,7 +184,7 @@ fn names_in(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn echoes_change_nothing_when_the_watcher_dies() {
     let scene = Scene::new("touch kept");
     scene.watch("kept");
@@ -431,7 +431,7 @@ fn echoes_swallow_no_mapped_stores() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn echoes_bring_no_old_size_back() {
     const PAGES: usize = 1000;
     let scene = Scene::new("touch file");
@@ -814,7 +814,7 @@ fn restored_directories_work_after_their_echo() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn echoes_cost_absent_writers_nothing() {
     let scene = Scene::new("echo a >log");
     let cluster = &scene.cluster;

@@ -151,7 +151,7 @@ fn restores_raise_events_on_all_nodes() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_replica_raises_events() {
     let cluster = with_events();
     let source = cluster.dir().join("source");
@@ -204,7 +204,7 @@ fn flood(path: &Path, changes: u32) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_flood_leaves_the_memory_level() {
     const CHANGES: u32 = 100_000;
     const GROWTH_BYTES_MAX: u64 = 24 * MIB;

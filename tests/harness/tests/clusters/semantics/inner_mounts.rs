@@ -80,7 +80,7 @@ fn mounts_survive_moves_by_a_restore() {
 
 /// The kernel still has the old name when the next daemon starts.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn mounts_survive_moves_across_restarts() {
     let cluster = RealCluster::up(&Options::default());
     for line in [

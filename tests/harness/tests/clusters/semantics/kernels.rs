@@ -166,7 +166,7 @@ fn syncs(checks: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn syncfs_waits_without_its_request() {
     syncs(&[
         "changes",
@@ -178,13 +178,13 @@ fn syncfs_waits_without_its_request() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn tripwires_follow_the_life_of_mounts() {
     syncs(&["restart", "stop", "unmount", "crash"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn syncfs_gives_up_without_a_quorum() {
     syncs(&["lost_quorum", "stop_without_quorum"]);
 }
@@ -196,25 +196,25 @@ fn directory_locks(checks: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn directory_locks_exclude_other_nodes() {
     directory_locks(&["modes", "counter", "waiters", "listings"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn directory_locks_outlive_their_daemon() {
     directory_locks(&["restarts", "crashes", "idle_opener", "stops", "overtaken"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn proxies_outlast_stops_and_shortages() {
     directory_locks(&["stopped_waiter", "late_locker", "shortage"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn lost_directory_locks_block_their_programs() {
     directory_locks(&["late_locker_with_right", "ended_mount", "killed_helper"]);
 }

@@ -1193,7 +1193,7 @@ fn the_report_follows_a_renamed_file() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn losses_count_the_files_beyond_their_list() {
     const LISTED: usize = 256;
     const BYTES: usize = 16 * PAGE;

@@ -76,7 +76,7 @@ fn cached_names_follow_other_nodes() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn names_follow_changes_across_faults() {
     let cluster = RealCluster::up(&Options::default());
     changes_are_seen(
@@ -139,7 +139,7 @@ fn changes_leave_paths_and_inner_mounts_alone() {
 
 /// The record that the name was missing has expired, but may still be in the mount state.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn restarts_leave_new_inner_mounts_alone() {
     let cluster = RealCluster::up(&Options::default());
     let line = format!(
@@ -303,7 +303,7 @@ fn removed_directories_keep_no_names() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn busy_directories_show_no_old_name() {
     let cluster = RealCluster::up(&Options::default());
     let path = |node: usize, step: u64| cluster.mount(node).join(format!("step{step}"));

@@ -154,7 +154,7 @@ fn mounts_match_the_oracle() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn other_users_match_the_oracle() {
     ask_as_users(&[(1, "30..31"), (4, "33..34")]);
 }

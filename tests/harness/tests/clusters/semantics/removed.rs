@@ -65,7 +65,7 @@ fn bound_files_survive_edits_on_their_node() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn held_files_outlive_their_daemon() {
     let Some(cluster) = crate::mounts::handover::cluster() else {
         return;

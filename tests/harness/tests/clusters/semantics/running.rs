@@ -64,7 +64,7 @@ fn running_programs_cannot_be_overwritten() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn programs_stay_protected_after_a_crash() {
     let Some(cluster) = crate::mounts::handover::cluster() else {
         return;
@@ -154,7 +154,7 @@ fn returning_writers_spare_running_programs() {
 
 /// A script's file is open to run for only a moment, and the kernel reports its close late.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn rewritten_programs_are_no_loss() {
     let cluster = RealCluster::up(&Options::default());
     let script = "for n in $(seq 40); do for dir in n1 n1 n2; do \

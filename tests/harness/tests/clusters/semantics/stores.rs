@@ -137,7 +137,7 @@ fn a_second_program_waits_for_stores() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_wait_outlives_daemons() {
     let Some(cluster) = crate::mounts::handover::cluster() else {
         return;
@@ -360,7 +360,7 @@ fn a_crash_lets_nobody_share_stores() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_pause_lets_nobody_share_stores() {
     let cluster = RealCluster::up(&Options::default());
     overtake(

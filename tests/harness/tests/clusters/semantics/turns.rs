@@ -178,7 +178,7 @@ fn a_waiting_reader_stops_no_checkpoint() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn short_jobs_on_all_nodes_succeed() {
     const ROUNDS: usize = 8;
     let cluster = RealCluster::up(&Options::default());
@@ -209,7 +209,7 @@ fn short_jobs_on_all_nodes_succeed() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn signals_give_waiters_no_error() {
     // SQLite would have used up its attempts by then.
     const LONG: Duration = Duration::from_secs(18);
@@ -283,7 +283,7 @@ fn holders_and_waiters_outlive_restarts() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn waiters_outlive_crashes_of_both_daemons() {
     let Some(cluster) = crate::mounts::handover::cluster() else {
         return harness::skip("open files survive a crash from Linux 6.9 on");

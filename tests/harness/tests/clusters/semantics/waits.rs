@@ -113,7 +113,7 @@ fn assert_keys(cluster: &RealCluster, node: usize, keys: &[String]) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn tdb_keeps_its_keys_through_faults() {
     let Some(cluster) = handover::cluster() else {
         return;

@@ -52,7 +52,7 @@ fn daemons_in_containers_raise_whole_renames() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_idle_node_disturbs_no_consumer() {
     check(3, &["idle_restart", "idle_crash"]);
 }
@@ -94,19 +94,19 @@ fn false_events_get_corrected() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_busy_log_blocks_no_correction() {
     check(3, &["busy_repair"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn corrections_block_no_new_event() {
     check(3, &["long_repair"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_echo_mistakes_an_inode() {
     check(3, &["reused_number", "snapshots", "removed_pipe"]);
 }
@@ -118,13 +118,13 @@ fn reused_numbers_misdirect_no_event() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and libfaketime"]
+#[ignore = "long: a further case"]
 fn a_fast_clock_costs_no_event() {
     check(3, &["fast_clock"]);
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_write_hides_a_move() {
     check(3, &["hidden_moves"]);
 }

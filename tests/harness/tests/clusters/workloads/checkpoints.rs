@@ -138,7 +138,7 @@ fn a_job_survives_twenty_kills() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn moves_and_restarts_lose_no_step() {
     if !has_criu() {
         return;

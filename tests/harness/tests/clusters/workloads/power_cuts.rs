@@ -297,7 +297,7 @@ fn cut_power(
 const GIT_AND_SQLITE: [&str; 4] = ["git:all", "git", "sqlite:delete", "sqlite:wal"];
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn git_and_sqlite_survive_power_cuts() {
     cut_power(RealCluster::up, &GIT_AND_SQLITE, 2, Beside::Nothing);
 }

@@ -353,7 +353,7 @@ done
 "#;
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn late_orphans_end_with_their_service() {
     let cluster = RealCluster::up(&Options::default());
     let groups = OtherGroups::new(&cluster);
@@ -383,7 +383,7 @@ fn late_orphans_end_with_their_service() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn status_names_an_outside_writer() {
     let cluster = RealCluster::up(&Options::default());
     let groups = OtherGroups::new(&cluster);
@@ -416,7 +416,7 @@ fn status_names_an_outside_writer() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn services_start_beside_a_frozen_mount() {
     let cluster = RealCluster::up(&Options::default());
     add(
@@ -432,7 +432,7 @@ fn services_start_beside_a_frozen_mount() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn restarts_of_daemons_disturb_no_service() {
     let cluster = with_network();
     add(
@@ -478,7 +478,7 @@ print(*answers, end='')",
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn nodes_run_only_what_they_allow() {
     let cluster = RealCluster::up(&Options::default());
     for node in 1..=3 {
@@ -770,7 +770,7 @@ fn a_link_may_replace_the_mount_point() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn services_end_in_order_with_their_cluster() {
     let cluster = RealCluster::up(&Options::default());
     let slow = "trap 'sleep 6; echo ended >last; sync last; exit' TERM; sleep 999 & wait";
@@ -884,7 +884,7 @@ fn apply_changes_only_what_differs() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn moves_need_a_node_that_could_start() {
     let cluster = with_network();
     let card = "ip link add public up type veth peer name far; ip link set far up";
@@ -950,7 +950,7 @@ fn moves_need_a_node_that_could_start() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn addresses_change_without_a_restart() {
     let cluster = with_network();
     add(&cluster, "echo --on n1 --ip 10.77.0.80", "python3", ECHO);
@@ -986,7 +986,7 @@ fn addresses_change_without_a_restart() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn the_administrator_tunes_and_repairs_a_service() {
     let cluster = RealCluster::up(&Options::default());
     let dir = cluster.mount(1);

@@ -191,7 +191,7 @@ fn sessions_outlive_a_restart() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn scripts_run_as_nobody_within_limits() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --no-password --on n1");
@@ -424,7 +424,7 @@ fn a_store_lives_from_add_to_remove() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_full_pool_refuses_only_growth() {
     let cluster = RealCluster::up(&Options {
         netns: true,

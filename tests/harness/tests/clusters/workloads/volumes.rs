@@ -227,7 +227,7 @@ fn a_loss_fails_a_clone() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn commands_clone_restore_and_mount_directories() {
     let cluster = RealCluster::up(&Options {
         nodes: 1,

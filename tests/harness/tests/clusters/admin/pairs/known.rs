@@ -36,7 +36,7 @@ fn no_schedule_loses_a_change() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn no_new_schedule_loses_its_quota() {
     let cluster = cluster_of(2);
     let driver = &mut Driver::new(&cluster);
@@ -59,7 +59,7 @@ fn no_replication_loses_a_change() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_removal_fails_no_finished_creation() {
     let cluster = cluster_of(2);
     let driver = &mut Driver::new(&cluster);
@@ -73,7 +73,7 @@ fn a_removal_fails_no_finished_creation() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_undone_setting_fails_its_command() {
     let cluster = cluster_of(3);
     sh(

@@ -110,7 +110,7 @@ fn a_damaged_replica_becomes_whole_again() {
 
 /// The target has no space to stage a second copy of the damaged file.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_unreadable_file_fills_no_target() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -145,7 +145,7 @@ fn an_unreadable_file_fills_no_target() {
 /// A stream in place is dropped, and then a repair at the source empties a file. Later the copy
 /// loses its state.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_torn_copy_keeps_a_repaired_file() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -188,7 +188,7 @@ fn a_torn_copy_keeps_a_repaired_file() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_restore_names_a_lost_block() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -211,7 +211,7 @@ fn a_restore_names_a_lost_block() {
 /// The changed file keeps its time, like one whose inode outlasts the loss. One target has space
 /// for its old version, and one has not.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_accepted_loss_overwrites_no_copy_unasked() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -264,7 +264,7 @@ fn an_accepted_loss_overwrites_no_copy_unasked() {
 
 /// The revert undoes the data of a stream that has arrived, but can spare the record that says so.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_reverted_stream_never_counts_as_whole() {
     let cluster = RealCluster::up(&Options::default());
 

@@ -32,7 +32,7 @@ fn overwrite_spares_the_last_intact_block() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn overwrite_erases_after_an_acknowledgement() {
     let pair = with_hidden_damage();
     let cluster = &pair.cluster;
@@ -45,7 +45,7 @@ fn overwrite_erases_after_an_acknowledgement() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_verified_disk_replaces_itself() {
     let pair = Pair::new();
     let cluster = &pair.cluster;

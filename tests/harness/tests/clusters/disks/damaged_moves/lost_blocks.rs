@@ -119,7 +119,7 @@ fn lost_tags_lead_to_their_file() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn an_acknowledgement_covers_only_known_blocks() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -154,7 +154,7 @@ fn an_acknowledgement_covers_only_known_blocks() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_damaged_inode_raises_one_event() {
     let pair = Pair::new();
     let path = pair.cluster.mount(3).join("file");
@@ -172,7 +172,7 @@ fn a_damaged_inode_raises_one_event() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_repair_survives_the_first_tags() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
@@ -206,7 +206,7 @@ fn a_repair_survives_the_first_tags() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: a further case"]
 fn a_replaced_disk_supplies_lost_blocks() {
     let pair = Pair::new();
     let cluster = &pair.cluster;
