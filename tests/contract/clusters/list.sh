@@ -107,3 +107,14 @@ manifest media
 echo "== snapshot part"
 ls -A n2/.snapshots/part
 manifest n2/.snapshots/part/project
+
+# Up to 1.0.0-rc.4, no copy is scattered.
+[[ $(pulsar fs list) = *thin* ]] || exit 0
+
+echo "== thin"
+mkdir -p thin
+mountpoint -q thin || pulsar mount thin thin
+manifest thin
+
+echo "== exposed snapshot"
+manifest n3/limited/.snapshots/first

@@ -21,7 +21,7 @@ mount --bind "$id" /proc/sys/kernel/random/boot_id
 rm "$id"
 
 dir=$(mktemp -d /var/tmp/pulsar-stored.XXXXXX)
-trap 'umount -l "$dir/copy" "$dir/media" 2>/dev/null || true; "$pulsar" dev down --dir "$dir" >/dev/null; rm -rf --one-file-system "$dir"' EXIT
+trap 'umount -l "$dir/copy" "$dir/media" "$dir/thin" 2>/dev/null || true; "$pulsar" dev down --dir "$dir" >/dev/null; rm -rf --one-file-system "$dir"' EXIT
 cd "$dir"
 export PATH=$dir/bin:$PATH PULSAR_CONFIG=$dir/state/n1/pulsar.toml
 
@@ -159,6 +159,45 @@ take_scoped_snapshot() {
     pulsar snapshot schedule dev --path /project --off
 }
 
+# Leaves only three gaps of one region on each SSD.
+fragment_ssds() {
+    truncate -s 2G state/n[23]/ssd.img
+    on 2 disk grow d4
+    on 3 disk grow d5
+    for pad in pad{1..6}; do
+        pulsar mkfs "$pad" --class ssd --reserve --size 64M
+    done
+    pulsar mkfs rest --class ssd --reserve
+    for pad in pad{1,3,5}; do
+        pulsar fs delete "$pad" --yes
+    done
+}
+
+# The file system `thin` gets a mirror with data in two regions. Its copies then move into the gaps.
+scatter_copies() {
+    truncate -s 9G state/n[23]/disk.img
+    on 2 disk grow d2
+    on 3 disk grow d3
+    pulsar mkfs thin --class hdd --size 256M
+    pulsar fs set thin cache=always
+    pulsar fs set thin mappings=shared
+
+    mkdir thin
+    pulsar mount thin thin
+    fallocate -l 66M thin/large
+    for mib in 0 65; do
+        seq "$mib" 5000 | dd of=thin/large bs=1M seek="$mib" conv=notrunc,fsync status=none
+    done
+    pulsar fs trim thin
+
+    fragment_ssds
+    pulsar fs set thin class=ssd
+    for pad in pad{2,4,6} rest; do
+        pulsar fs delete "$pad" --yes
+    done
+    pulsar fs set thin limit=none
+}
+
 # Only the logs will have these changes.
 change_last() {
     echo last >n3/files/last
@@ -196,6 +235,10 @@ if has heal; then
     take_scoped_snapshot
     pulsar heal --after 8h
     pulsar alert mute fs_filling media
+fi
+if has fs trim; then
+    scatter_copies
+    pulsar snapshot expose dev:/limited
 fi
 change_last
 

@@ -4,6 +4,7 @@
 use crate::common::{SOON, pulsar, refused, soon};
 use crate::disks::thin::{carried, run_job};
 use crate::releases::json_keys;
+use cluster::config::MirrorInfo;
 use harness::cluster::{Options, Output, RealCluster, run, sh};
 use std::fs;
 use std::io::ErrorKind;
@@ -31,10 +32,14 @@ pub(super) fn unpack(release: &str) -> RealCluster {
     })
 }
 
-fn open(release: &str) -> RealCluster {
-    let cluster = unpack(release);
+fn start(cluster: &RealCluster) {
     // The daemons look for the stand-in for ssh in their `PATH`.
     sh(cluster.dir(), "PATH=$PWD/bin:$PATH pulsar dev up --dir .");
+}
+
+fn open(release: &str) -> RealCluster {
+    let cluster = unpack(release);
+    start(&cluster);
     cluster
 }
 
@@ -172,6 +177,31 @@ fn the_cluster_with_scoped_snapshots_opens() {
     assert_eq!(files, "old\nleft\nleft\n");
     cluster.fsck(3);
     trim_on_old_disks(&cluster);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_cluster_with_scattered_copies_opens() {
+    let cluster = unpack("1.0.0-rc.5");
+    let mirrors = carried(&cluster.disk(3)).mirrors;
+    let is_scattered = |mirror: &MirrorInfo| {
+        let mut copies = mirror.members.iter();
+        copies.all(|copy| copy.map.pieces(0..mirror.blocks).count() > 1)
+    };
+    assert!(mirrors.values().any(is_scattered), "{mirrors:?}");
+    assert!(mirrors.values().any(MirrorInfo::is_thin), "{mirrors:?}");
+
+    start(&cluster);
+    cluster.wait_healthy();
+    compare_listing(&cluster, "1.0.0-rc.5");
+    use_cluster(&cluster);
+    let list = pulsar(&cluster, 2, &["fs", "list"]);
+    assert!(list.contains("always") && list.contains("shared"), "{list}");
+
+    run_job(&cluster, "thin", "later", 6);
+    sh(cluster.dir(), "diff -r model thin/keep");
+    pulsar(&cluster, 2, &["fsck", "thin"]);
+    cluster.fsck(3);
 }
 
 /// The stored disks must grow first, because each of their mirrors is only one region.
