@@ -592,7 +592,7 @@ fn a_separate_writable_mount_is_refused() {
 
 /// The script that stops the pods of k3s runs `umount -f` on each of their binds.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because the sandboxes of others can keep a bind dead"]
 fn a_forced_unmount_spares_other_mounts() {
     let cluster = single();
     let dir = cluster.dir();
