@@ -142,7 +142,7 @@ fn the_cache_gives_way_to_a_program() {
 
 /// The cache keeps such pieces as single blocks, and those that stay lie all over its memory.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse; alone, because its many small reads need the disk"]
 fn small_pages_give_their_memory_back() {
     give_way_after_reads_of(16 << 10);
 }
