@@ -25,7 +25,7 @@ fn wait_at(cluster: &RealCluster, ips: [&str; 3]) {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root"]
 fn a_cluster_survives_a_new_subnet() {
     let cluster = with_network();
     write_synced(&cluster.mount(1).join("file"), b"kept");

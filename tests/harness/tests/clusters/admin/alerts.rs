@@ -332,7 +332,7 @@ fn crashes_repeats_and_forecasts_are_told() {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root and /dev/fuse"]
 fn second_volumes_and_dead_destinations_are_told() {
     let options = Options {
         nodes: 1,

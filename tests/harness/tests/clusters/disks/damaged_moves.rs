@@ -147,7 +147,7 @@ fn the_last_copy_inherits_each_block() {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_removal_waits_for_the_absent_copy() {
     let pair = Pair::new();
     pair.cluster.stop(&[2]);

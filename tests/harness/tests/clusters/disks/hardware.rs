@@ -82,7 +82,7 @@ fn a_reboot_costs_no_size_or_snapshot() {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root and /dev/fuse"]
 fn status_names_dropped_jumbo_frames() {
     let options = Options {
         netns: true,

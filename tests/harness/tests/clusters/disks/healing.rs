@@ -203,7 +203,7 @@ fn no_worn_disk_gets_the_only_copy() {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root and /dev/fuse"]
 fn the_advice_replaces_a_worn_disk() {
     let cluster = cluster_of(3, "1G");
     write_files(&cluster.mount(2));

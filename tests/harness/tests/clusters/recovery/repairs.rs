@@ -169,7 +169,7 @@ fn offline_repairs_keep_bounds_and_features() {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root and /dev/fuse"]
 fn lost_limits_stop_only_their_accounts() {
     let pair = Pair::new();
     let cluster = &pair.cluster;

@@ -383,7 +383,7 @@ fn late_orphans_end_with_their_service() {
 }
 
 #[test]
-#[ignore = "long: a further case"]
+#[ignore = "needs root and /dev/fuse"]
 fn status_names_an_outside_writer() {
     let cluster = RealCluster::up(&Options::default());
     let groups = OtherGroups::new(&cluster);
